@@ -25,7 +25,7 @@ for name in sorted(modules):
     try:
         module = importlib.import_module(name)
     except (ImportError, ConfigError) as error:
-        if "pip install 'quorate[" in str(error):  # it needs an extra, and says so
+        if "pip install " in str(error):  # it needs an extra, and says so
             continue
         raise
     if str(module.__file__).endswith(tuple(importlib.machinery.EXTENSION_SUFFIXES)):

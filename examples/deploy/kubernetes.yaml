@@ -1,4 +1,4 @@
-# Three nodes in Kubernetes. Replace the image by one that has `pip install 'quorate[metrics]'`, then:
+# Three nodes in Kubernetes. Replace the image by one that has your wheel of Quorate and prometheus-client, then:
 # quorate secret new cluster.key
 # kubectl create secret generic quorate --from-file=cluster.key
 # kubectl apply -f kubernetes.yaml

@@ -384,7 +384,7 @@ def test_worker_that_others_could_not_plan_with_is_refused(options: dict[str, An
 def test_import_without_the_extra_says_what_to_install() -> None:
     program = "import sys; sys.modules['msgspec'] = None; import quorate.app"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert "quorate.app needs msgspec: pip install 'quorate[app]'" in result.stderr
+    assert "quorate.app needs msgspec: pip install msgspec cronsim" in result.stderr
 
 
 def test_invalid_rows_do_not_stop_a_process_from_following_claims() -> None:

@@ -148,7 +148,7 @@ def test_package_for_certificates_is_named(monkeypatch: pytest.MonkeyPatch) -> N
     async def main() -> None:
         app, _ = mirror(True)
         async with quorate.aio.local() as client:
-            with pytest.raises(ConfigError, match=r"need the package cryptography: pip install 'quorate\[app-tls\]'"):
+            with pytest.raises(ConfigError, match=r"need the package cryptography: pip install cryptography"):
                 await app.run(client).__aenter__()
 
     asyncio.run(asyncio.wait_for(main(), 60))

@@ -336,4 +336,4 @@ def test_missing_package_is_named(program: Path) -> None:
         [sys.executable, "-c", code, "app", "run", "shop:app"], cwd=program, capture_output=True, text=True
     )
     assert done.returncode == 2
-    assert "quorate app needs msgspec: pip install 'quorate[app]'" in done.stderr
+    assert "quorate app needs msgspec: pip install msgspec cronsim" in done.stderr

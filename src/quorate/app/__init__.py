@@ -62,7 +62,7 @@ from __future__ import annotations
 try:
     import msgspec as _msgspec
 except ImportError as error:
-    raise ImportError("quorate.app needs msgspec: pip install 'quorate[app]'") from error
+    raise ImportError("quorate.app needs msgspec: pip install msgspec cronsim") from error
 
 from quorate.app.application import App
 from quorate.app.component import Component

@@ -46,7 +46,7 @@ def new_certificate(number: int) -> bytes:
         from cryptography.x509.oid import NameOID
     except ImportError as error:
         raise ConfigError(
-            "encrypted connections between workers need the package cryptography: pip install 'quorate[app-tls]'"
+            "encrypted connections between workers need the package cryptography: pip install cryptography"
         ) from error
     key = ec.generate_private_key(ec.SECP256R1())
     # OpenSSL finds an accepted certificate by its name, so each one needs a different name.

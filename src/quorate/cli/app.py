@@ -46,7 +46,7 @@ def app() -> None:
         importlib.import_module("quorate.app")
     except ImportError as error:
         missing = error.__cause__ if isinstance(error.__cause__, ImportError) else error
-        raise ConfigError(f"quorate app needs {missing.name}: pip install 'quorate[app]'") from None
+        raise ConfigError(f"quorate app needs {missing.name}: pip install msgspec cronsim") from None
 
 
 @app.command()

@@ -25,8 +25,8 @@ except ModuleNotFoundError as error:
         raise
     # Never a silent fallback to Python: a ring that is suddenly a hundred times slower is worse than none.
     raise ImportError(
-        f"the compiled module {error.name} is missing: install a wheel (pip install quorate), or build it where a C "
-        "compiler is (pip install . in the source folder; python setup.py build_ext --inplace to work there)",
+        f"the compiled module {error.name} is missing: run 'pip install .' in the source folder, or "
+        "'python setup.py build_ext --inplace' to work there",
         name=error.name,
     ) from error
 

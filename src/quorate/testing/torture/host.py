@@ -35,7 +35,7 @@ def missing_tools(kinds: Sequence[str]) -> dict[str, str]:
     """Return the kinds of faults that this machine cannot cause, each with the reason."""
     missing: dict[str, str] = {}
     if "worker" in kinds and importlib.util.find_spec("msgspec") is None:
-        missing["worker"] = "quorate.app is not installed (pip install 'quorate[app]')"
+        missing["worker"] = "quorate.app is not installed (pip install msgspec cronsim)"
     if "clock" in kinds and _faketime_library() is None:
         missing["clock"] = "libfaketime is not installed (Debian: apt install libfaketime)"
     return missing
