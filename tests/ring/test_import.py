@@ -15,7 +15,7 @@ def test_missing_extension_error_says_what_to_do(module: str) -> None:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     last = done.stderr.strip().splitlines()[-1]
-    assert last.startswith(f"ImportError: the compiled module quorate.ring.{module} is missing: install a wheel"), last
+    assert last.startswith(f"ImportError: the compiled module quorate.ring.{module} is missing: run 'pip install"), last
     assert "python setup.py build_ext --inplace" in last
 
 
