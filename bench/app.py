@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import quorate.app as q
 from beside import HERE, answer, child, machine, order, processor_seconds, resident_bytes, table
-from quorate.app.wire import FRAME_MESSAGES_MAX
+from quorate.app.transport.wire import FRAME_MESSAGES_MAX
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 

@@ -6,7 +6,7 @@ from collections import deque
 
 import msgspec
 
-from quorate.app.definition import Definition
+from quorate.app.model.definition import Definition
 from quorate.ring import SlotMap
 from quorate.store import Store
 from quorate.store.views import EventKind, WatchEvent

@@ -25,16 +25,17 @@ import quorate.app as q
 from app.referee import Referee, value_of
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
-from quorate.app.calls import HAND_OVER_SECONDS
-from quorate.app.deadlines import Deadlines
-from quorate.app.host import Host
-from quorate.app.membership import Membership
-from quorate.app.peers import MovedTo
-from quorate.app.problems import Problems
-from quorate.app.table import Slot, Worker
-from quorate.app.task_pool import TaskPool
-from quorate.app.watcher import TableWatcher
-from quorate.app.wire import Call, Failure, HandOver, Message, Reply
+from quorate.app.calling.caller import HAND_OVER_SECONDS
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.problems import Problems
+from quorate.app.hosting.task_pool import TaskPool
+from quorate.app.model.slots import Slot
+from quorate.app.placement.membership import Membership
+from quorate.app.placement.table import Worker
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.peers import MovedTo
+from quorate.app.transport.wire import Call, Failure, HandOver, Message, Reply
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.testing.flows import Cancelled, FlowClient, FlowRig, FlowTask
 

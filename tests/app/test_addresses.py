@@ -10,8 +10,8 @@ import pytest
 import quorate
 import quorate.aio
 import quorate.app as q
-from quorate.app import addresses
-from quorate.app.addresses import find_hosts, find_own_host
+from quorate.app.transport import addresses
+from quorate.app.transport.addresses import find_hosts, find_own_host
 
 app = q.App("embedded")
 

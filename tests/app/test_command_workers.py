@@ -14,9 +14,9 @@ import pytest
 from app.studio import Model, Page, app
 from cli.running import PATIENCE, Command
 from quorate import RequestTimeout, Unreachable
-from quorate.app import operations
-from quorate.app.definition import Definition
-from quorate.app.host import ACTIVATING_MAX
+from quorate.app.admin import operations
+from quorate.app.hosting.host import ACTIVATING_MAX
+from quorate.app.model.definition import Definition
 
 KEYS = [f"key-{number}" for number in range(40)]
 

@@ -28,9 +28,12 @@ from quorate import (
     RequestTimeout,
     Unreachable,
 )
-from quorate.app import definition, host, membership, operations
-from quorate.app.state import State
-from quorate.app.wire import Call, Message
+from quorate.app.admin import operations
+from quorate.app.hosting import host
+from quorate.app.model import definition
+from quorate.app.placement import membership
+from quorate.app.state.view import State
+from quorate.app.transport.wire import Call, Message
 
 
 class Item(msgspec.Struct):

@@ -20,7 +20,9 @@ from app.playing import play
 from app.shop import Cart, app
 from app.test_workers import KEYS, spread
 from quorate import ConfigError, Indeterminate, Moved, Overloaded, QuorateError
-from quorate.app import activation, membership, operations
+from quorate.app.admin import operations
+from quorate.app.hosting import activation
+from quorate.app.placement import membership
 from quorate.testing import ProcessCluster
 
 Start = Callable[..., list[Any]]

@@ -17,9 +17,9 @@ import quorate.aio
 import quorate.app as q
 from node.secret_files import quorate_secret
 from quorate import AccessDenied, ConfigError
-from quorate.app import encryption
-from quorate.app.encryption import Encryption, new_certificate
-from quorate.app.table import CERTIFICATES, WORKERS, Table
+from quorate.app.placement.table import CERTIFICATES, WORKERS, Table
+from quorate.app.transport import encryption
+from quorate.app.transport.encryption import Encryption, new_certificate
 from quorate.cli import main as cli
 
 ARGUMENT = b"the argument that nobody may read"

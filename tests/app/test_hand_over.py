@@ -10,10 +10,11 @@ import pytest
 
 import quorate.aio
 import quorate.app as q
-from quorate.app import host, operations
+from quorate.app.admin import operations
+from quorate.app.hosting import host
+from quorate.app.model.slots import CLAIMS
 from quorate.app.running import Running
-from quorate.app.table import CLAIMS
-from quorate.app.wire import HandOver, Message, Reply
+from quorate.app.transport.wire import HandOver, Message, Reply
 
 SLOTS = 8
 

@@ -17,8 +17,8 @@ import quorate.aio
 import quorate.app as q
 from app import ticks
 from quorate import ConfigError, InvalidArgument
-from quorate.app import membership
-from quorate.app.schedule import Active, Cron, Every, Policy, Record, Schedule, advance, trigger
+from quorate.app.jobs.schedule import Active, Cron, Every, Policy, Record, Schedule, advance, trigger
+from quorate.app.placement import membership
 
 MINUTE = Every(60)
 

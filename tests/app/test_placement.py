@@ -6,8 +6,9 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.app.placement import RELEASES_MAX, Placer, next_plan
-from quorate.app.table import Declaration, Offer, Table, Worker, claim_key
+from quorate.app.model.slots import Declaration, Offer, claim_key
+from quorate.app.placement.plan import RELEASES_MAX, Placer, next_plan
+from quorate.app.placement.table import Table, Worker
 
 SLOTS = 64
 

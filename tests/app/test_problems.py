@@ -12,9 +12,9 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from quorate import CallFailed
-from quorate.app import host, problems, reminders
-from quorate.app.problems import KEPT_MAX, Problem, read_problems
-from quorate.app.schedule import Every, Policy, Record, advance
+from quorate.app.hosting import host, problems, reminders
+from quorate.app.hosting.problems import KEPT_MAX, Problem, read_problems
+from quorate.app.jobs.schedule import Every, Policy, Record, advance
 
 app = q.App("problems")
 broken: set[str] = set()

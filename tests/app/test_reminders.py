@@ -18,7 +18,7 @@ from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
-from quorate.app import host, reminders
+from quorate.app.hosting import host, reminders
 
 app = q.App("reminders")
 story: list[str] = []

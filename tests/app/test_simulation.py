@@ -11,7 +11,7 @@ import pytest
 
 from app.simulation import Process, Simulation, run
 from quorate.api import op
-from quorate.app import state
+from quorate.app.state import view as state
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -9,7 +9,7 @@ import pytest
 
 import quorate.app as q
 from app.playing import play
-from quorate.app.waiting import wait_for
+from quorate.app.transport.waiting import wait_for
 
 
 @pytest.mark.parametrize("steps", range(6))

@@ -16,12 +16,12 @@ import pytest
 import quorate.aio
 from app.shop import Cart, Ledger, app
 from quorate import CallFailed, Indeterminate, Moved
-from quorate.app.deadlines import Deadlines
-from quorate.app.peers import Peers
-from quorate.app.placement import Decisions, Placer
-from quorate.app.server import Server
-from quorate.app.table import Table
-from quorate.app.wire import Call
+from quorate.app.placement.plan import Decisions, Placer
+from quorate.app.placement.table import Table
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.peers import Peers
+from quorate.app.transport.server import Server
+from quorate.app.transport.wire import Call
 
 KEYS = [f"customer-{number}" for number in range(30)]
 

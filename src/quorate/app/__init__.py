@@ -65,9 +65,9 @@ except ImportError as error:
     raise ImportError("quorate.app needs msgspec: pip install msgspec cronsim") from error
 
 from quorate.app.application import App
-from quorate.app.component import Component
-from quorate.app.jobs import Run
-from quorate.app.methods import call, cast, read, stream
+from quorate.app.jobs.component import Run
+from quorate.app.model.component import Component
+from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.running import Running
 
 __all__ = ["App", "Component", "Run", "Running", "call", "cast", "read", "stream"]

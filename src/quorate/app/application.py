@@ -9,17 +9,18 @@ import socket
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate.app.component import Component
-from quorate.app.definition import Definition
-from quorate.app.encryption import replace_certificate
-from quorate.app.jobs import Job, Record, create_job, define_jobs
-from quorate.app.methods import Method, cast
+from quorate.app.hosting.topics import Subscription
+from quorate.app.jobs.component import Job, Record, create_job, define_jobs
+from quorate.app.jobs.schedule import Cron, Every, Missed, Overlap, Policy, Schedule
+from quorate.app.model.component import Component
+from quorate.app.model.definition import Definition
+from quorate.app.model.methods import Method, cast
+from quorate.app.model.slots import Declaration
+from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, check_labels
-from quorate.app.schedule import Cron, Every, Missed, Overlap, Policy, Schedule
-from quorate.app.state import Storage
+from quorate.app.state.view import Storage
 from quorate.app.sync import SyncRunning
-from quorate.app.table import Declaration, Worker
-from quorate.app.topics import Subscription
+from quorate.app.transport.encryption import replace_certificate
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member

@@ -18,24 +18,24 @@ from quorate import aio
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
-from quorate.app.addresses import advertised_address, find_hosts, find_own_host, is_any_host
-from quorate.app.calls import Caller
-from quorate.app.component import Component
-from quorate.app.deadlines import Deadlines
-from quorate.app.definition import Definition
-from quorate.app.encryption import load_encryption, uses_secret
-from quorate.app.host import Host
-from quorate.app.jobs import Clock
-from quorate.app.membership import Membership
-from quorate.app.peers import Peer, Peers
-from quorate.app.problems import Problems
-from quorate.app.reminders import Reminders
-from quorate.app.server import Dispatcher, Server
-from quorate.app.table import Worker
-from quorate.app.task_pool import TaskPool
-from quorate.app.topics import Topics
-from quorate.app.watcher import TableWatcher
-from quorate.app.wire import as_received
+from quorate.app.calling.caller import Caller
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.problems import Problems
+from quorate.app.hosting.reminders import Reminders
+from quorate.app.hosting.task_pool import TaskPool
+from quorate.app.hosting.topics import Topics
+from quorate.app.jobs.component import Clock
+from quorate.app.model.component import Component
+from quorate.app.model.definition import Definition
+from quorate.app.placement.membership import Membership
+from quorate.app.placement.table import Worker
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.transport.addresses import advertised_address, find_hosts, find_own_host, is_any_host
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.encryption import load_encryption, uses_secret
+from quorate.app.transport.peers import Peer, Peers
+from quorate.app.transport.server import Dispatcher, Server
+from quorate.app.transport.wire import as_received
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -28,8 +28,8 @@ from quorate.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
     from quorate.app import App
-    from quorate.app.problems import Problem
-    from quorate.app.table import Table
+    from quorate.app.hosting.problems import Problem
+    from quorate.app.placement.table import Table
 
 __all__ = ["app"]
 
@@ -144,7 +144,7 @@ def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> 
 
 
 async def _statuses(name: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
-    from quorate.app.problems import read_problems
+    from quorate.app.hosting.problems import read_problems
 
     documents = []
     async with aio.connect(url, timeout=timeout) as client:
@@ -286,7 +286,7 @@ def drain(name: str, worker: str, undo: bool, url: str | None, timeout: float, a
 
     It gets no others until --undo, also if it starts again.
     """
-    from quorate.app import operations
+    from quorate.app.admin import operations
 
     async def change(client: aio.Client, table: Table) -> None:
         await operations.drain(client, table, worker, undo=undo)
@@ -307,7 +307,7 @@ def cordon(name: str, node: str, undo: bool, url: str | None, timeout: float, as
 
     They keep what they own. --undo ends it.
     """
-    from quorate.app import operations
+    from quorate.app.admin import operations
 
     async def change(client: aio.Client, table: Table) -> None:
         await operations.cordon(client, table, node, undo=undo)
@@ -326,7 +326,7 @@ def move(
     name: str, component: str, slot: int, worker: str, url: str | None, timeout: float, as_json: bool
 ) -> None:  # fmt: skip
     """Move SLOT of COMPONENT to WORKER."""
-    from quorate.app import operations
+    from quorate.app.admin import operations
 
     async def change(client: aio.Client, table: Table) -> None:
         await operations.move(client, table, component, slot, worker)
@@ -343,7 +343,7 @@ def replace_certificate(name: str, url: str | None, timeout: float, as_json: boo
 
     Its processes encrypt their connections with it. It takes ten seconds, and no call fails.
     """
-    from quorate.app import encryption
+    from quorate.app.transport import encryption
 
     async def change(client: aio.Client, table: Table) -> None:
         await encryption.replace_certificate(client, table, name)
@@ -457,8 +457,8 @@ async def _changed(name: str, url: str | None, timeout: float, change: Any) -> N
 @asynccontextmanager
 async def _table(client: aio.Client, name: str) -> AsyncIterator[tuple[aio.Client, Table]]:
     """The part of the cluster that belongs to an app, and its table. Raises InvalidArgument if there is no such app."""
+    from quorate.app.placement.watcher import TableWatcher
     from quorate.app.running import SECRET
-    from quorate.app.watcher import TableWatcher
 
     space = client.namespace(f"{APPS}{name}/")
     if await space.get(SECRET) is None:  # a grant may allow to see this app alone

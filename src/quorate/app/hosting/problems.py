@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.definition import Definition, describe
-from quorate.app.placement import SlotId
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.slots import SlotId
 from quorate.errors import CallFailed, Moved, QuorateError
 
 if TYPE_CHECKING:
-    from quorate.app.host import OwnedSlot
+    from quorate.app.hosting.host import OwnedSlot
 
 __all__ = ["PROBLEMS", "Problem", "Problems", "read_problems"]
 

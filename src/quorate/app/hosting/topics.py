@@ -10,10 +10,10 @@ import logging
 import time
 from typing import TYPE_CHECKING, Final, final
 
-from quorate.app.context import Context, current
-from quorate.app.methods import Method
-from quorate.app.waiting import wait_for
-from quorate.app.wire import Publish
+from quorate.app.model.context import Context, current
+from quorate.app.model.methods import Method
+from quorate.app.transport.waiting import wait_for
+from quorate.app.transport.wire import Publish
 from quorate.errors import ConfigError, InvalidArgument, Overloaded
 
 if TYPE_CHECKING:

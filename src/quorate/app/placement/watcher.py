@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from quorate.aio import Client
-from quorate.app.table import LIVE, Table
+from quorate.app.placement.table import LIVE, Table
 from quorate.errors import Compacted, InvalidArgument, QuorateError
 from quorate.store.views import EventKind
 

@@ -6,15 +6,15 @@ from collections.abc import Callable, Coroutine
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
-from quorate.app.state import State
+from quorate.app.state.view import State
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from quorate.app.activation import Activation, Timer
-    from quorate.app.definition import Definition
-    from quorate.app.host import OwnedSlot
+    from quorate.app.hosting.activation import Activation, Timer
+    from quorate.app.hosting.host import OwnedSlot
+    from quorate.app.model.definition import Definition
 
 __all__ = ["Component"]
 

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias, final
 
 from quorate import errors
-from quorate.app.deadlines import Deadlines
-from quorate.app.encryption import Encryption
-from quorate.app.table import Claim
-from quorate.app.waiting import wait_for
-from quorate.app.wire import (
+from quorate.app.model.slots import Claim
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.waiting import wait_for
+from quorate.app.transport.wire import (
     VERSION,
     Call,
     Cancel,

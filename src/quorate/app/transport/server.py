@@ -9,12 +9,12 @@ import os
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.app.encryption import Encryption
-from quorate.app.host import Host
-from quorate.app.incoming import Incoming
-from quorate.app.peers import encode_error
-from quorate.app.topics import Topics
-from quorate.app.wire import (
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.incoming import Incoming
+from quorate.app.hosting.topics import Topics
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.peers import encode_error
+from quorate.app.transport.wire import (
     GREETING_SECONDS,
     VERSION,
     Call,

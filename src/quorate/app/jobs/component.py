@@ -1,7 +1,7 @@
 """Jobs: functions that run at due times. Each due time runs once in the whole cluster.
 
 The jobs of an app are the keys of a hidden sharded component, so they are placed, handed over and fenced like all other
-keys. The owner of a job keeps its record (:mod:`quorate.app.schedule`) in the fenced state, and updates it before a run
+keys. The owner of a job keeps its record (see schedule.py) in the fenced state, and updates it before a run
 starts. After a hand-over or a crash, the new owner finds the interrupted runs and repeats them under the same id.
 
 Each worker has a :class:`Clock` that wakes the jobs in its slots.
@@ -19,13 +19,23 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, final
 
-from quorate.app.component import Component
-from quorate.app.context import Context, current
-from quorate.app.definition import Definition
-from quorate.app.methods import call, read
-from quorate.app.schedule import Active, Ended, Policy, Record, Schedule, advance, check_policy, to_datetime, trigger
-from quorate.app.table import Declaration
-from quorate.app.waiting import wait_for
+from quorate.app.jobs.schedule import (
+    Active,
+    Ended,
+    Policy,
+    Record,
+    Schedule,
+    advance,
+    check_policy,
+    to_datetime,
+    trigger,
+)
+from quorate.app.model.component import Component
+from quorate.app.model.context import Context, current
+from quorate.app.model.definition import Definition
+from quorate.app.model.methods import call, read
+from quorate.app.model.slots import Declaration
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConfigError, QuorateError
 
 if TYPE_CHECKING:

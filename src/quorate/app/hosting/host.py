@@ -19,17 +19,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, final
 
 from quorate.aio import Client
-from quorate.app.activation import Activation
-from quorate.app.component import Component
-from quorate.app.definition import Definition, describe
-from quorate.app.incoming import Incoming, SendAnswer
-from quorate.app.peers import MovedTo
-from quorate.app.placement import SlotId
-from quorate.app.reminders import Reminder
-from quorate.app.state import STATE, State
-from quorate.app.table import Claim, claim_key
-from quorate.app.waiting import wait_for
-from quorate.app.wire import Call, End, HandOver
+from quorate.app.hosting.activation import Activation
+from quorate.app.hosting.incoming import Incoming, SendAnswer
+from quorate.app.hosting.reminders import Reminder
+from quorate.app.model.component import Component
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.slots import Claim, SlotId, claim_key
+from quorate.app.state.view import STATE, State
+from quorate.app.transport.peers import MovedTo
+from quorate.app.transport.waiting import wait_for
+from quorate.app.transport.wire import Call, End, HandOver
 from quorate.errors import CallFailed, InvalidArgument, Moved, Overloaded, QuorateError, Unsupported
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
-from quorate.app.component import Component
-from quorate.app.methods import Method
-from quorate.app.peers import encode_error
-from quorate.app.wire import Call, End, Message, Reply
+from quorate.app.model.component import Component
+from quorate.app.model.methods import Method
+from quorate.app.transport.peers import encode_error
+from quorate.app.transport.wire import Call, End, Message, Reply
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError
 
 __all__ = ["Incoming", "SendAnswer"]
@@ -26,7 +26,7 @@ CREDITS: Final = 16
 
 @final
 class Incoming:
-    """A call, a read, a cast or a stream of another process; a :class:`~quorate.app.activation.Invocation`."""
+    """A call, a read, a cast or a stream of another process; a :class:`Invocation`."""
 
     __slots__ = (
         "_credits", "_room", "answer", "call", "chain", "deadline", "is_over", "is_read", "is_stream", "method", "task",
@@ -49,11 +49,11 @@ class Incoming:
 
     @property
     def name(self) -> str:
-        """See :class:`~quorate.app.activation.Invocation`."""
+        """See :class:`Invocation`."""
         return self.method.name
 
     def start(self, component: Component[Any]) -> Coroutine[Any, Any, Any] | None:
-        """See :class:`~quorate.app.activation.Invocation`."""
+        """See :class:`Invocation`."""
         try:
             arguments = self.method.decode_arguments(self.call.arguments)
         except InvalidArgument as error:
@@ -68,7 +68,7 @@ class Incoming:
         return coroutine
 
     def done(self, result: Any) -> None:
-        """See :class:`~quorate.app.activation.Invocation`. Streams and idempotent calls have answered already."""
+        """See :class:`Invocation`. Streams and idempotent calls have answered already."""
         if not self.is_over:
             self.is_over = True
             if self.call.id:

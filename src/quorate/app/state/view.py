@@ -14,7 +14,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.context import current
+from quorate.app.model.context import current
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, Rejected, Unsupported
 
 __all__ = ["STATE", "IdempotencyKey", "State", "Storage", "Stored"]

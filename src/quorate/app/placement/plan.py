@@ -1,6 +1,6 @@
 """Decides for one worker which slots to claim, which to hand over, and when to write a plan.
 
-Pure: the input is the table and the time, and the output are decisions that :mod:`quorate.app.membership` carries out.
+Pure: the input is the table and the time, and the output are decisions that membership.py carries out.
 The simulation in the tests carries out the same decisions over a real store.
 
 * A plan says which worker should own which slot. Every worker computes the same next plan from the stored plan and the
@@ -13,15 +13,13 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
-from quorate.app.table import Declaration, Slot, Table, Worker
+from quorate.app.model.slots import Declaration, SlotId
+from quorate.app.placement.table import Table, Worker
 from quorate.ring import Member, Rendezvous, SlotMap
 
-__all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "SlotId", "has_successor", "next_plan"]
-
-SlotId: TypeAlias = tuple[str, Slot]
-"""A component and one of its slots."""
+__all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "has_successor", "next_plan"]
 
 CLAIMS_MAX: Final = 128
 """Highest number of slots in one claiming transaction."""

@@ -28,7 +28,7 @@ from typing import (
 
 import msgspec
 
-from quorate.app.context import current
+from quorate.app.model.context import current
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 from quorate.limits import VALUE_BYTES_MAX
 

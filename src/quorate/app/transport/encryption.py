@@ -18,8 +18,8 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.table import CERTIFICATES, Table
-from quorate.app.watcher import TableWatcher
+from quorate.app.placement.table import CERTIFICATES, Table
+from quorate.app.placement.watcher import TableWatcher
 from quorate.client.native import NativeBackend
 from quorate.errors import ConfigError
 

@@ -23,14 +23,13 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.component import Component
-from quorate.app.placement import SlotId
-from quorate.app.problems import Problems
-from quorate.app.table import claim_key
+from quorate.app.hosting.problems import Problems
+from quorate.app.model.component import Component
+from quorate.app.model.slots import SlotId, claim_key
 from quorate.errors import ConfigError, InvalidArgument, Moved, QuorateError
 
 if TYPE_CHECKING:
-    from quorate.app.host import Host, OwnedSlot
+    from quorate.app.hosting.host import Host, OwnedSlot
 
 __all__ = ["Reminder", "Reminders"]
 

@@ -13,43 +13,24 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
+from quorate.app.model.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
 
-__all__ = ["LIVE", "Claim", "Declaration", "Offer", "Slot", "Table", "Worker", "claim_key", "component_key"]
-
-Slot: TypeAlias = int | str
-"""A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
+__all__ = ["LIVE", "Table", "Worker", "component_key"]
 
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"
 PLANS: Final = "live/plans/"
-CLAIMS: Final = "live/claims/"
 _CLAIMS_PREFIX: Final = CLAIMS.encode()
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
-
-
-class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a worker announces about one component."""
-
-    methods: tuple[str, ...] = ()
-    where: tuple[str, ...] = ()
-    """Labels that a worker needs to own a slot of the component."""
-
-
-class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The part of the declaration of a component on which all workers have to agree."""
-
-    kind: str
-    """sharded, singleton, "daemon per node" or "daemon per worker"."""
-    slots: int = 1
 
 
 class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -67,7 +48,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     encrypted: bool = False
     """Whether the worker accepts only encrypted connections."""
     takes_over: bool = False
-    """Whether the worker understands :class:`~quorate.app.wire.HandOver`."""
+    """Whether the worker understands :class:`~quorate.app.transport.wire.HandOver`."""
     full: int = 0
     """Revision of the table with which the worker last failed to claim a slot because its session may own no more keys.
     It is updated while another worker is leaving."""
@@ -75,25 +56,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     session: int = 0
 
 
-class Claim(msgspec.Struct, frozen=True, gc=False):
-    """The owner of a slot. ``epoch`` is the revision that created the claim."""
-
-    worker: str
-    session: int
-    epoch: int
-
-
 _worker_decoder: Final = msgspec.json.Decoder(Worker)
 _declaration_decoder: Final = msgspec.json.Decoder(Declaration)
-
-
-def claim_key(component: str, slot: Slot) -> str:
-    """Return the key of a claim.
-
-    >>> claim_key("Cart", 17), claim_key("Metrics", "host-1")
-    ('live/claims/Cart/17', 'live/claims/Metrics/@host-1')
-    """
-    return f"{CLAIMS}{component}/{slot if isinstance(slot, int) else '@' + slot}"
 
 
 def component_key(component: str) -> str:

@@ -19,14 +19,15 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.host import Host, OwnedSlot
-from quorate.app.incoming import SendAnswer
-from quorate.app.placement import Placer, PlanWrite, SlotId, has_successor
-from quorate.app.problems import PROBLEMS
-from quorate.app.table import PLANS, WORKERS, Claim, Declaration, Worker, claim_key, component_key
-from quorate.app.waiting import wait_for
-from quorate.app.watcher import TableWatcher
-from quorate.app.wire import HandOver, Reply
+from quorate.app.hosting.host import Host, OwnedSlot
+from quorate.app.hosting.incoming import SendAnswer
+from quorate.app.hosting.problems import PROBLEMS
+from quorate.app.model.slots import Claim, Declaration, SlotId, claim_key
+from quorate.app.placement.plan import Placer, PlanWrite, has_successor
+from quorate.app.placement.table import PLANS, WORKERS, Worker, component_key
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.transport.waiting import wait_for
+from quorate.app.transport.wire import HandOver, Reply
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
 
 __all__ = ["Membership"]

@@ -14,16 +14,16 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.context import Context, current
-from quorate.app.definition import Reference, add_reference
-from quorate.app.incoming import CREDITS
-from quorate.app.methods import Method
-from quorate.app.peers import Answer, MovedTo, Peer, Peers, decode_error
-from quorate.app.table import Claim
-from quorate.app.topics import matches
-from quorate.app.waiting import wait_for
-from quorate.app.watcher import TableWatcher
-from quorate.app.wire import Call, End, Failure, HandOver, Message, Publish, Reply
+from quorate.app.hosting.incoming import CREDITS
+from quorate.app.hosting.topics import matches
+from quorate.app.model.context import Context, current
+from quorate.app.model.definition import Reference, add_reference
+from quorate.app.model.methods import Method
+from quorate.app.model.slots import Claim
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.transport.peers import Answer, MovedTo, Peer, Peers, decode_error
+from quorate.app.transport.waiting import wait_for
+from quorate.app.transport.wire import Call, End, Failure, HandOver, Message, Publish, Reply
 from quorate.errors import (
     AccessDenied,
     CallCycle,

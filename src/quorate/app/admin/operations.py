@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quorate.aio import Client
-from quorate.app.table import CORDONS, DRAINS, PLANS, Table
+from quorate.app.placement.table import CORDONS, DRAINS, PLANS, Table
 from quorate.errors import InvalidArgument, Rejected
 
 __all__ = ["cordon", "drain", "move"]

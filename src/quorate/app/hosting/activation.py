@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Protocol, final
 
-from quorate.app.component import Component
-from quorate.app.context import Context, current
-from quorate.app.waiting import wait_for
+from quorate.app.model.component import Component
+from quorate.app.model.context import Context, current
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, Moved, Overloaded, QuorateError, RequestTimeout
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ class Activation:
         """Run an invocation as soon as the rules allow it. Raises Overloaded if too many invocations wait.
 
         ``eager``: the first step may run during this call. Only allowed if the caller is not a task itself: see
-        :mod:`quorate.app.task_pool`.
+        :mod:`quorate.app.hosting.task_pool`.
         """
         is_free = not (self._running or self._waiting or self._activating is not None or self.closing)
         if eager and is_free:

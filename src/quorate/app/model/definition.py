@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, final, get_args, get_orig
 
 import msgspec
 
-from quorate.app.component import Component
-from quorate.app.context import current
-from quorate.app.methods import Method, get_mark
-from quorate.app.state import Storage
-from quorate.app.table import Declaration, Offer, Slot
+from quorate.app.model.component import Component
+from quorate.app.model.context import current
+from quorate.app.model.methods import Method, get_mark
+from quorate.app.model.slots import Declaration, Offer, Slot
+from quorate.app.state.view import Storage
 from quorate.client.flow import seconds
 from quorate.errors import ConfigError, InvalidArgument, QuorateError
 from quorate.ring import hash64
 
 if TYPE_CHECKING:
     from quorate.app.application import App
-    from quorate.app.calls import Caller
+    from quorate.app.calling.caller import Caller
 
 __all__ = ["Definition", "Reference", "describe"]
 

@@ -6,7 +6,7 @@ pass of the event loop. So many messages share one write, one read and one call 
 ``PART_BYTES`` is sent in parts, so that it does not delay the others. The header of a part has its highest bit set, and
 its body begins with the number of the message. All sizes are checked before anything is stored.
 
-This module does not know components: :mod:`quorate.app.peers` and :mod:`quorate.app.host` interpret the messages.
+This module does not interpret the messages.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Final, TypeAlias, cast, final
 
 import msgspec
 
-from quorate.app.table import Slot
+from quorate.app.model.slots import Slot
 from quorate.errors import LimitExceeded, Overloaded
 from quorate.limits import VALUE_BYTES_MAX
 
@@ -101,7 +101,7 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     arguments: bytes
     chain: tuple[str, ...] = ()
     idempotency_key: tuple[str, int, int] | None = None
-    """Identifies an idempotent call, also when it is sent again; see :mod:`quorate.app.state`."""
+    """Identifies an idempotent call, also when it is sent again; see :mod:`quorate.app.state.view`."""
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):

@@ -1,0 +1,1 @@
+"""What the command line asks of an app, and does to it."""

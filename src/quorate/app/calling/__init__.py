@@ -1,0 +1,1 @@
+"""Outgoing calls: references, routing and retries."""

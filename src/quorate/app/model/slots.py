@@ -1,0 +1,49 @@
+"""Slots and their claims, and what workers tell each other about a component."""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+import msgspec
+
+__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "claim_key"]
+
+Slot: TypeAlias = int | str
+"""A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
+SlotId: TypeAlias = tuple[str, Slot]
+"""A component and one of its slots."""
+
+CLAIMS: Final = "live/claims/"
+
+
+class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a worker announces about one component."""
+
+    methods: tuple[str, ...] = ()
+    where: tuple[str, ...] = ()
+    """Labels that a worker needs to own a slot of the component."""
+
+
+class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The part of the declaration of a component on which all workers have to agree."""
+
+    kind: str
+    """sharded, singleton, "daemon per node" or "daemon per worker"."""
+    slots: int = 1
+
+
+class Claim(msgspec.Struct, frozen=True, gc=False):
+    """The owner of a slot. ``epoch`` is the revision that created the claim."""
+
+    worker: str
+    session: int
+    epoch: int
+
+
+def claim_key(component: str, slot: Slot) -> str:
+    """Return the key of a claim.
+
+    >>> claim_key("Cart", 17), claim_key("Metrics", "host-1")
+    ('live/claims/Cart/17', 'live/claims/Metrics/@host-1')
+    """
+    return f"{CLAIMS}{component}/{slot if isinstance(slot, int) else '@' + slot}"

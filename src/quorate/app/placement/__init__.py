@@ -1,0 +1,1 @@
+"""Which worker owns which slot: the table, plans, claims and membership."""

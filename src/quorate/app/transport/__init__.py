@@ -1,0 +1,1 @@
+"""Frames, connections and encryption between the processes of an app."""
