@@ -1,0 +1,253 @@
+"""The default store: state lives in the coordination service, and the claim of a slot is its fence.
+
+::
+
+    state/<component>/<key>                         the head; its version is the row's revision
+    reminders/<component>/<slot>/<name>/<key>       the due time, as a JSON number
+    timed/<component>/<slot>/<key>/<kind>/<name>    the due time in 8 bytes, then the value
+    entries/<component>/<key>/<kind>/<name>         the value
+
+All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import struct
+import time
+from collections import deque
+from collections.abc import AsyncIterator
+from typing import Any, Final, NamedTuple, cast, final
+from urllib.parse import quote, unquote_to_bytes
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.model.context import current
+from quorate.app.model.slots import SlotId, claim_key
+from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind
+from quorate.client.keys import prefix_end
+from quorate.errors import Indeterminate, LimitExceeded, Moved, NodeFailed, QuorateError, SessionLost
+from quorate.store import KeyValue
+
+__all__ = ["ClusterStore"]
+
+PAGE_ROWS: Final = 1000
+TRANSACTIONS_MAX: Final = 32
+"""The most transactions in flight. Further commits wait, and share the next one."""
+GROUP_BYTES_MAX: Final = 128 * 1024
+
+_TIME: Final = struct.Struct(">d")
+
+_log = logging.getLogger("quorate.app")
+
+
+class _Request(NamedTuple):
+    commit: Commit
+    timeout: float
+    future: asyncio.Future[int]
+
+
+@final
+class ClusterStore:
+    """A :class:`StateStore` in the namespace of an app. Commits that arrive together share a transaction."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._operations_max = client.capabilities.transaction_operations
+        self.entries_max = self._operations_max - 2  # the claim and the head
+        self.value_max = client.capabilities.value_max
+        self._loop = asyncio.get_running_loop()
+        self._requests: deque[_Request] = deque()
+        self._writers: set[asyncio.Task[Any] | None] = set()
+        self._is_writer_starting = False
+
+    def _timeout(self) -> float:
+        """Return the client's timeout, or the time that the running call has left if that is longer."""
+        context = current.get()
+        usual = self._client._core.timeout
+        if context is None or context.deadline is None:
+            return usual
+        return max(context.deadline - time.monotonic(), usual)
+
+    async def take(self, slot_id: SlotId, epoch: int) -> None:
+        """Do nothing, because each commit compares the claim itself."""
+
+    # Reading
+
+    async def load(self, address: Address) -> tuple[int, bytes]:
+        """See :class:`StateStore`."""
+        row = await self._client.get(_head_row(address), timeout=self._timeout())
+        return (0, b"") if row is None else (row.mod_revision, row.value)
+
+    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
+        """See :class:`StateStore`."""
+        row = await self._client.get(_entry_row(address, kind, name), timeout=self._timeout())
+        return None if row is None else _decode_entry(kind, name, row.value)
+
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        prefix = _entry_row(address, kind, b"")
+        rows = await self._range(prefix + start, prefix + end, limit)
+        return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
+
+    async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
+        """See :class:`StateStore`."""
+        prefix = _head_row(Address(component, 0, b""))
+        return [row.key[len(prefix) :] for row in await self._range(prefix + start, prefix_end(prefix), limit)]
+
+    async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
+        """See :class:`StateStore`. The rows are not ordered by time, so this reads all timed entries of the slot."""
+        later: Due | None = None
+        for folder in ("reminders", "timed"):
+            async for row in self._rows(_slot_prefix(folder, slot_id).encode()):
+                try:
+                    entry = _decode_due(row)
+                except (ValueError, struct.error) as error:  # written by hand, or by a later version
+                    _log.warning("ignored the row %r, which cannot be read: %s", row.key, error)
+                    continue
+                if entry.due <= until:
+                    yield entry
+                elif later is None or entry.due < later.due:
+                    later = entry
+        if later is not None:
+            yield later
+
+    async def _range(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
+        return await self._client.range(start, end, limit=limit, timeout=self._timeout())
+
+    async def _rows(self, prefix: bytes) -> AsyncIterator[KeyValue]:
+        start = prefix
+        while True:
+            rows = await self._range(start, prefix_end(prefix), PAGE_ROWS)
+            for row in rows:
+                yield row
+            if len(rows) < PAGE_ROWS:
+                return
+            start = rows[-1].key + b"\0"
+
+    # Writing
+
+    def commit(self, commit: Commit) -> asyncio.Future[int]:
+        """See :class:`StateStore`."""
+        future: asyncio.Future[int] = self._loop.create_future()
+        self._requests.append(_Request(commit, self._timeout(), future))
+        self._start_writer()
+        return future
+
+    def _start_writer(self) -> None:
+        if not self._is_writer_starting and self._requests and len(self._writers) < TRANSACTIONS_MAX:
+            self._is_writer_starting = True
+            self._writers.add(asyncio.Task(self._write_next_group(), loop=self._loop))
+
+    async def _write_next_group(self) -> None:
+        self._is_writer_starting = False
+        task, group = asyncio.current_task(self._loop), self._next_group()
+        self._start_writer()
+        try:
+            await self._write(group)
+        finally:
+            self._writers.discard(task)
+        self._start_writer()
+
+    def _next_group(self) -> list[_Request]:
+        group: dict[tuple[str, bytes], _Request] = {}
+        operations = size = 0
+        while self._requests:
+            commit = self._requests[0].commit
+            key = (commit.address.component, commit.address.key)
+            operations += 2 + len(commit.entries)
+            size += len(commit.head or b"") + len(key[1])
+            for entry in commit.entries:
+                size += len(entry.value or b"") + len(entry.name)
+            if group and (operations > self._operations_max or size > GROUP_BYTES_MAX or key in group):
+                break
+            group[key] = self._requests.popleft()
+        return list(group.values())
+
+    async def _write(self, group: list[_Request]) -> None:
+        try:
+            revision = await self._transact(group)
+        except QuorateError as error:
+            if len(group) > 1 and isinstance(error, (Moved, LimitExceeded)):  # find out which commit was refused
+                await asyncio.gather(*(self._write([request]) for request in group))
+                return
+            failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
+            for _, _, future in group:
+                if not future.done():
+                    future.set_exception(failure)
+            return
+        for commit, _, future in group:
+            if not future.done():
+                future.set_result(commit.version if commit.head is None else revision if commit.head else 0)
+
+    async def _transact(self, group: list[_Request]) -> int:
+        conditions: list[op.Condition] = []
+        writes: list[op.Operation[Any]] = []
+        for commit, _, _ in group:
+            address, head = commit.address, _head_row(commit.address)
+            conditions.append(op.create_revision(claim_key(address.component, address.slot)) == commit.epoch)
+            conditions.append(op.mod_revision(head) == commit.version)
+            if commit.head is not None:
+                writes.append(op.put(head, commit.head) if commit.head else op.delete(head))
+            for entry in commit.entries:
+                row = _entry_row(address, entry.kind, entry.name)
+                writes.append(op.delete(row) if entry.value is None else op.put(row, _encode_entry(entry)))
+        transaction = self._client.transaction().when(*conditions).then(*writes)
+        timeout = max(request.timeout for request in group)
+        if all(request.commit.is_deletion for request in group):
+            committed = await commit_with_reserve(transaction, timeout=timeout)
+        else:
+            committed = await transaction.commit(timeout=timeout)
+        if not committed:
+            raise Moved("the slot has another owner, or the key has another version")
+        return committed.revision
+
+
+def _head_row(address: Address) -> bytes:
+    return b"state/%b/%b" % (address.component.encode(), address.key)
+
+
+def _slot_prefix(folder: str, slot_id: SlotId) -> str:
+    """
+    >>> _slot_prefix("reminders", ("Cart", 17)), _slot_prefix("timed", ("Metrics", "rack 1/host 2"))
+    ('reminders/Cart/17/', 'timed/Metrics/rack%201%2Fhost%202/')
+    """
+    component, slot = slot_id
+    return f"{folder}/{component}/{slot if isinstance(slot, int) else quote(slot, safe='')}/"
+
+
+def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
+    slot_id = (address.component, address.slot)
+    if kind == "reminder":
+        return f"{_slot_prefix('reminders', slot_id)}{quote(name, safe='')}/".encode() + address.key
+    prefix = _slot_prefix("timed", slot_id) if kind in TIMED else f"entries/{address.component}/"
+    return f"{prefix}{quote(address.key, safe='')}/{kind}/".encode() + name
+
+
+def _encode_entry(entry: Entry) -> bytes:
+    assert entry.value is not None, "a deletion has no value to encode"
+    if entry.kind == "reminder":
+        return msgspec.json.encode(entry.due)
+    return _TIME.pack(entry.due) + entry.value if entry.kind in TIMED else entry.value
+
+
+def _decode_entry(kind: Kind, name: bytes, data: bytes) -> Entry:
+    if kind == "reminder":
+        return Entry(kind, name, b"", float(data))
+    if kind in TIMED:
+        return Entry(kind, name, data[_TIME.size :], _TIME.unpack_from(data)[0])
+    return Entry(kind, name, data)
+
+
+def _decode_due(row: KeyValue) -> Due:
+    folder, _, _, first, rest = row.key.split(b"/", 4)
+    if folder == b"reminders":
+        return Due(rest, "reminder", unquote_to_bytes(first), float(row.value))
+    kind, name = rest.split(b"/", 1)
+    if kind.decode() not in TIMED:
+        raise ValueError(f"unknown kind {kind!r}")
+    return Due(unquote_to_bytes(first), cast(Kind, kind.decode()), name, _TIME.unpack_from(row.value)[0])

@@ -1,0 +1,35 @@
+"""Writes that must succeed in a full cluster, because an app could not free any room without them."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from typing import Any, Final
+
+from quorate.api.aio_client import Transaction
+from quorate.api.core import Committed
+from quorate.errors import InvalidArgument, LimitExceeded, NotHappened
+
+__all__ = ["commit_with_reserve"]
+
+WARN_SECONDS: Final = 10.0
+
+_log = logging.getLogger("quorate.app")
+_warned_at = -math.inf
+
+
+async def commit_with_reserve(transaction: Transaction, **options: Any) -> Committed:
+    """Commit a transaction, in the cluster's reserve if there is no other room."""
+    global _warned_at
+    try:
+        return await transaction.commit(**options)
+    except LimitExceeded as full:
+        try:
+            committed = await transaction.commit(reserve=True, **options)
+        except (NotHappened, InvalidArgument):  # other services and older clusters have no reserve
+            raise full from None
+        if time.monotonic() >= _warned_at + WARN_SECONDS:
+            _warned_at = time.monotonic()
+            _log.warning("the store is full, so components can only read and delete state: %s", full)
+        return committed

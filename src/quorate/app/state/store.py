@@ -1,0 +1,114 @@
+"""``StateStore``: what a worker needs of the place where state lives.
+
+A store keeps two things for each key. The *head* is one opaque value with a version. *Entries* are further rows of the
+key, such as its reminders and the items of its maps. A store interprets neither: it commits them together, and refuses
+the commits of a former owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from typing import Final, Literal, Protocol, TypeAlias
+
+import msgspec
+
+from quorate.app.model.slots import Slot, SlotId
+
+__all__ = ["TIMED", "Address", "Commit", "Due", "Entry", "Kind", "StateStore"]
+
+Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed"]
+"""What an entry is; docs/internals/state.md has the formats."""
+
+TIMED: Final[frozenset[Kind]] = frozenset({"reminder", "message", "result", "sweep", "bundle"})
+"""The kinds whose entries have a due time."""
+
+
+class Address(msgspec.Struct, frozen=True, gc=False):
+    """A key of a component, of at most 1,024 arbitrary bytes, and its slot.
+
+    The slot is a part of the identity of timed entries only. This matters for daemons, which all have the empty key.
+    """
+
+    component: str
+    slot: Slot
+    key: bytes
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A row beside the head of a key, with a ``name`` of at most 1,024 arbitrary bytes.
+
+    In a commit, a ``value`` of None deletes the entry. ``due`` is in seconds since 1970. The name of a reminder is
+    UTF-8, and its value is empty.
+    """
+
+    kind: Kind
+    name: bytes
+    value: bytes | None
+    due: float | None = None
+
+
+class Due(msgspec.Struct, frozen=True, gc=False):
+    """A timed entry of a slot, without its value."""
+
+    key: bytes
+    kind: Kind
+    name: bytes
+    due: float
+
+
+class Commit(msgspec.Struct, frozen=True, gc=False):
+    """Changes of one key that are stored together or not at all.
+
+    ``version`` is the one that the last load or commit returned. ``head`` is the new head, empty to delete it, or None
+    to keep it. No entry occurs twice. ``is_deletion`` marks a commit that only removes data and records that it did so:
+    a full store should accept it.
+    """
+
+    address: Address
+    epoch: int
+    version: int
+    head: bytes | None
+    entries: Sequence[Entry] = ()
+    is_deletion: bool = False
+
+
+class StateStore(Protocol):
+    """The place where the components of one app keep their state. It belongs to one event loop.
+
+    Every method ends in finite time and raises only a :class:`~quorate.QuorateError`. Reads see all commits that have
+    returned, and they raise if they cannot: a store never reports missing state because it is unavailable.
+    """
+
+    entries_max: int
+    """The most entries in one commit."""
+    value_max: int
+    """The size in bytes up to which a head or an entry certainly fits."""
+
+    async def take(self, slot_id: SlotId, epoch: int) -> None:
+        """Take a slot. When this returns, no commit of a lower epoch takes effect any more. May be repeated."""
+
+    async def load(self, address: Address) -> tuple[int, bytes]:
+        """Return the version and the head of a key. The head is empty if there is none."""
+
+    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
+        """Return one entry of a key, or None."""
+
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """Return the first ``limit`` entries with ``start <= name < end``, by name. Reminders are never scanned."""
+
+    def commit(self, commit: Commit) -> Awaitable[int]:
+        """Store the changes of a key durably, and return its version. Writing a head gives it a new version.
+
+        Raises Moved if the slot has another epoch or the key another version, LimitExceeded if the changes do not fit,
+        and Indeterminate if the outcome is unknown. After any error but the last, nothing was stored. Commits of one
+        key are serializable, so after a head was written, no commit with the former version takes effect.
+        """
+
+    def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
+        """Yield the entries of a slot that are due by ``until``, in any order, and then the earliest later one.
+
+        The caller may pause between entries, and commit meanwhile.
+        """
+
+    async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
+        """Return the first ``limit`` keys from ``start`` on that have a head, in the order of their bytes."""
