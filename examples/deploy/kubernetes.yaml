@@ -47,7 +47,7 @@ spec:
     spec:
       containers:
         - name: quorate
-          image: example.org/quorate:0.1.0
+          image: example.org/quorate:0.2.0
           command: [quorate, serve]
           env:
             - name: QUORATE_NAME
