@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from package.sync_faces import SOURCES, generated
+from sync_faces import SOURCES, generated
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_generated_classes_are_up_to_date(path: Path) -> None:
     pytest.importorskip("ruff")  # which formats them
-    assert path.read_text(encoding="utf-8") == generated(path), "run: python tests/package/sync_faces.py"
+    assert path.read_text(encoding="utf-8") == generated(path), "run: python tools/sync_faces.py"

@@ -1,4 +1,4 @@
-"""The client for asyncio, and the source of the client for threads: tests/package/sync_faces.py generates client.py.
+"""The client for asyncio, and the source of the client for threads: tools/sync_faces.py generates client.py.
 
 A client belongs to the event loop in which it is used first. No thread waits for a request.
 """

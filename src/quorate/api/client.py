@@ -1,4 +1,4 @@
-"""The client for threads. Generated from aio_client.py by tests/package/sync_faces.py. Do not edit."""
+"""The client for threads. Generated from aio_client.py by tools/sync_faces.py. Do not edit."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ class AsyncDistributedLock:
         return f"<DistributedLock: {self._held!r}, {self._client!r}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -91,7 +91,7 @@ class AsyncSession(SessionView):
         await self.close()
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -182,7 +182,7 @@ class AsyncWatch:
         return f"<Watch {self._history}{', closed' if self._runner.closed else ''}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

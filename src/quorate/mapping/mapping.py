@@ -193,7 +193,7 @@ class AsyncLiveMapping(LiveMappingView[T]):
         await self.close()
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -57,7 +57,7 @@ class AsyncBarrier:
         return f"<Barrier {self._rendezvous}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

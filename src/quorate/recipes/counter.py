@@ -125,7 +125,7 @@ class AsyncCounter:
         return f"<Counter {self._flows}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

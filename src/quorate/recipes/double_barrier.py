@@ -126,7 +126,7 @@ class AsyncDoubleBarrier:
         return f"<DoubleBarrier {self._flows}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

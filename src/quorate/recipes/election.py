@@ -197,7 +197,7 @@ class AsyncElection(AsyncInspection):
         return f"<Election {self._options.shown_name!r}, lease {self._options.lease:g} s>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -264,7 +264,7 @@ class AsyncGroup:
         return f"<Group {self._name}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -116,7 +116,7 @@ class AsyncInspection:
         return await self._runner.run(force_release(self._options, reason, token, timeout))
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 class Inspection:

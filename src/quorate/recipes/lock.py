@@ -99,7 +99,7 @@ class AsyncLock(LockView, AsyncInspection, AsyncLockable):
         super().__init__(PermitHolders(self._options), runner)
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 class Lockable(ThreadHandle):

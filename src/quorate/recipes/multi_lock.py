@@ -221,7 +221,7 @@ class AsyncMultiLock(MultiLockView, AsyncLockable):
         super().__init__(MultiHolders(context, names, options), runner)
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -176,7 +176,7 @@ class AsyncQueue(TaskQueue):
         return f"<Queue {self._queue.name}>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

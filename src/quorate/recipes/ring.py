@@ -331,7 +331,7 @@ class AsyncLiveRing(LiveRingView):
         await self.close()
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -140,7 +140,7 @@ class AsyncRWLock(AsyncInspection):
         return f"<RWLock {self._options.shown_name!r}, lease {self._options.lease:g} s>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

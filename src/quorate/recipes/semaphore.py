@@ -91,7 +91,7 @@ class AsyncSemaphore(AsyncInspection):
         return f"<Semaphore {options.shown_name!r} of {options.capacity} units, lease {options.lease:g} s>"
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

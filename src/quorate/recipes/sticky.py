@@ -311,7 +311,7 @@ class AsyncStickyLock(StickyView, AsyncInspection, TaskRetaking):
             await self._release(timeout)
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

@@ -235,7 +235,7 @@ class AsyncServices(_Services):
         return found.pick(strategy, key, tag)
 
 
-# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.
+# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
 
 
 @final

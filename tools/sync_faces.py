@@ -1,4 +1,4 @@
-"""Generate the classes for threads from those for asyncio: ``python tests/package/sync_faces.py``.
+"""Generate the classes for threads from those for asyncio: ``python tools/sync_faces.py``.
 
 Only the asyncio classes are written by hand. Their twins for threads have the same methods without `await`. Most follow
 at the end of the same file; the client has a file of its own. What truly differs has its own classes, which are named
@@ -14,13 +14,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-HOUSE = Path(__file__).parents[2] / "src" / "quorate"
-SOURCES = sorted(path for room in ("api", "mapping", "recipes", "services") for path in (HOUSE / room).glob("*.py"))
-CLIENT = HOUSE / "api" / "client.py"
-CLIENT_SOURCE = HOUSE / "api" / "aio_client.py"
-MARK = "# Generated from the asyncio classes above by tests/package/sync_faces.py. Do not edit.\n"
+PACKAGE = Path(__file__).parents[1] / "src" / "quorate"
+SOURCES = sorted(path for name in ("api", "mapping", "recipes", "services") for path in (PACKAGE / name).glob("*.py"))
+CLIENT = PACKAGE / "api" / "client.py"
+CLIENT_SOURCE = PACKAGE / "api" / "aio_client.py"
+MARK = "# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.\n"
 CLIENT_HEAD = (
-    '"""The client for threads. Generated from aio_client.py by tests/package/sync_faces.py. Do not edit."""\n\n'
+    '"""The client for threads. Generated from aio_client.py by tools/sync_faces.py. Do not edit."""\n\n'
 )
 
 RULES = [
@@ -67,7 +67,7 @@ def for_threads(text: str) -> str:
 def tidy(text: str) -> str:
     """Sort and drop imports, and format."""
     for arguments in (["check", "-q", "--fix", "--select", "F401,I"], ["format", "-q"]):
-        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(HOUSE / "x.py"), "-"]
+        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(PACKAGE / "x.py"), "-"]
         text = subprocess.run(command, input=text, capture_output=True, text=True, check=True).stdout
     return text
 
@@ -93,7 +93,7 @@ def main() -> None:
         text = generated(path)
         if text != path.read_text(encoding="utf-8"):
             path.write_text(text, encoding="utf-8")
-            print(f"generated {path.relative_to(HOUSE.parents[1])}")
+            print(f"generated {path.relative_to(PACKAGE.parents[1])}")
 
 
 if __name__ == "__main__":
