@@ -25,6 +25,7 @@ from quorate.recipes.context import Notifier
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
 from quorate.recipes.options import PermitOptions, wait_seconds
+from quorate.recipes.weak_values import WeakValues
 
 __all__ = ["Acquisition", "PermitHolders", "Scope"]
 
@@ -48,6 +49,8 @@ class Acquisition:
         self.levels: list[PermitHolders] = []
         """The handles by which the owner acquired it and has not released it, one for each time. Empty while it is
         released. Changed by single steps that are atomic."""
+        self.finalizer: weakref.finalize[Any, Any] | None = None
+        """Calls :meth:`drop` when the handle is collected. Detached by the release: `weak_values.py` says why."""
         self._notifier = notifier
         self._watcher: Slot[GrantWatcher] = Slot()  # taken by the call that ends the acquisition
         self._unreported: Final = Slot(True)  # for the caller that reports the loss
@@ -161,7 +164,7 @@ class Acquisition:
 _acquiring_tasks: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("quorate_acquiring_tasks", default=())
 """The tasks that acquired a permit in this context. A task starts with a copy of its parent's context, so it finds what
 its parent holds."""
-_reentrant: Final[weakref.WeakValueDictionary[tuple[int, bytes, object], Acquisition]] = weakref.WeakValueDictionary()
+_reentrant: Final[WeakValues[tuple[int, bytes, int], Acquisition]] = WeakValues()
 """The acquisitions of reentrant handles, by backend, name and owner."""
 
 
@@ -177,6 +180,8 @@ class PermitHolders(HeldFlag):
         self.last_grant: Grant | None = None
         self.lost: Final[weakref.WeakKeyDictionary[object, Grant]] = weakref.WeakKeyDictionary()
         """Lost grants that were released since, by owner: their tokens stay visible."""
+        self.handle: Callable[[], object] = lambda: None
+        """A weak reference to the handle, if collecting it releases the permit."""
         self._held: dict[object, Acquisition] = {}
         self._turn = Slot(True)  # for the one request of a handle without owners
         self._spare_sessions: Slot[ClientSession] = Slot()  # sessions for max_hold that are not in use
@@ -267,7 +272,10 @@ class PermitHolders(HeldFlag):
                 self._held[owner] = acquisition
                 self._update_flag()
                 if options.reentrant:
-                    _reentrant[id(options.context.backend), options.name, owner] = acquisition
+                    _reentrant[id(options.context.backend), options.name, id(owner)] = acquisition
+                if (handle := self.handle()) is not None:
+                    acquisition.finalizer = weakref.finalize(handle, _drop, weakref.ref(acquisition))
+                    acquisition.finalizer.atexit = False
                 _remember_task(owner)
         except BaseException:
             self.drop(acquisition)
@@ -280,7 +288,7 @@ class PermitHolders(HeldFlag):
         """Return what this owner holds by another handle of the same lock, if both are reentrant."""
         if not self.options.reentrant:
             return None
-        acquisition = _reentrant.get((id(self.options.context.backend), self.options.name, owner))
+        acquisition = _reentrant.get((id(self.options.context.backend), self.options.name, id(owner)))
         is_held = acquisition and acquisition.levels and acquisition.grant is not None and acquisition.grant.held()
         return acquisition if is_held else None
 
@@ -396,11 +404,13 @@ class PermitHolders(HeldFlag):
         self._return_session(acquisition)
 
     def drop_all(self) -> None:
-        """Release everything because the handle was garbage-collected."""
+        """Release everything in the background, because the handle is given up."""
         for acquisition in list(self._held.values()):
             acquisition.drop()
 
     def _forget(self, acquisition: Acquisition) -> None:
+        if acquisition.finalizer is not None:
+            acquisition.finalizer.detach()
         if self._held.get(acquisition.owner) is acquisition:
             self._held.pop(acquisition.owner, None)
             self._update_flag()
@@ -412,6 +422,12 @@ class PermitHolders(HeldFlag):
     def __repr__(self) -> str:
         state = ", ".join(map(repr, list(self._held.values()))) or "not held here"
         return f"{self.options.shown_name!r}, {state}, lease {self.options.lease:g} s"
+
+
+def _drop(reference: weakref.ref[Acquisition]) -> None:
+    """Release the permit of a collected handle. The reference is weak, because callbacks may refer to the handle."""
+    if (acquisition := reference()) is not None:
+        acquisition.drop()
 
 
 def _remember_task(owner: object) -> None:

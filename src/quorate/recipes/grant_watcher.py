@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import weakref
 from collections.abc import Callable
 from typing import Final, final
 
@@ -13,6 +12,7 @@ from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NotHappened, QuorateError
 from quorate.recipes._grant import Grant
 from quorate.recipes.context import RecipeContext
+from quorate.recipes.weak_values import WeakValues
 from quorate.store.views import Acquisition, EventKind
 
 __all__ = ["GrantWatcher", "revocation", "supersede"]
@@ -26,7 +26,7 @@ RETRY_SECONDS: Final = 0.1
 SUSPECT_SHARE: Final = 0.4
 """If less than this share of the lease is left, renewals do not get through."""
 
-_watchers: Final[weakref.WeakValueDictionary[tuple[int, bytes], GrantWatcher]] = weakref.WeakValueDictionary()
+_watchers: Final[WeakValues[tuple[int, bytes], GrantWatcher]] = WeakValues()
 """The watcher of the newest grant of each name in this process, by backend and name."""
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import weakref
 from types import TracebackType
 from typing import Any, Final, Protocol, TypeVar, final
 
@@ -82,12 +83,15 @@ class Handle(HeldView):
     """
 
     _holders: Holders[Any]
+    _releases_when_collected = False
 
     def __init__(self, holders: Holders[Any]) -> None:
         self._holders = holders
         self._blocks: list[Block] = []  # changed by single steps that are atomic
         if isinstance(holders, PermitHolders):
             self._flag = holders
+            if self._releases_when_collected:
+                holders.handle = weakref.ref(self)
 
     def _owner(self) -> object:
         """Return the owner that calls: a thread or a task, or None if any thread or task may use the handle."""
@@ -336,12 +340,10 @@ class HeldPermit(Handle):
     """A permit of a handle that any thread or task may use. It is released when the handle is garbage-collected."""
 
     _holders: PermitHolders
+    _releases_when_collected = True
 
     def _owner(self) -> object:
         return None
-
-    def __del__(self) -> None:
-        self._holders.drop_all()
 
     @property
     def token(self) -> int:

@@ -187,6 +187,7 @@ class RingFollower:
         """Stop following. The garbage collector calls this, so it may interrupt any other code."""
         self.closed = True
         self._callbacks.clear()
+        _followers.discard(self)
         if self._task is not None:
             self._task.cancel()
 
@@ -215,14 +216,22 @@ def _ring_member(member: GroupMember) -> Member | None:
         return None
 
 
+def _stop_following(reference: weakref.ref[RingFollower]) -> None:
+    """Close the follower of a collected ring. The reference is weak, because callbacks may refer to the ring."""
+    if (follower := reference()) is not None:
+        follower.close()
+
+
 class LiveRingView:
     """Look-ups in a live ring, the same for threads and for asyncio."""
 
-    __slots__ = ("__weakref__", "_follower", "_ring")
+    __slots__ = ("__weakref__", "_finalizer", "_follower", "_ring")
 
     def __init__(self, follower: RingFollower) -> None:
         self._follower = follower
         self._ring = follower.ring
+        self._finalizer = weakref.finalize(self, _stop_following, weakref.ref(follower))
+        self._finalizer.atexit = False
         reference = weakref.ref(self)
 
         def show(ring: Ring) -> None:
@@ -275,10 +284,9 @@ class LiveRingView:
     def __bool__(self) -> bool:
         return True  # even if the ring is empty
 
-    def __del__(self) -> None:
-        follower = getattr(self, "_follower", None)
-        if follower is not None and not follower.closed:
-            follower.close()
+    def _close(self) -> None:
+        self._follower.close()
+        self._finalizer.detach()  # `weak_values.py` says why
 
     def __repr__(self) -> str:
         return f"<LiveRing {self._follower}>"
@@ -320,7 +328,7 @@ class AsyncLiveRing(LiveRingView):
 
     async def close(self) -> None:
         """Stop following the group. The last ring stays usable. A second call does nothing."""
-        self._follower.close()
+        self._close()
 
     async def __aenter__(self) -> AsyncLiveRing:
         return self
@@ -370,7 +378,7 @@ class LiveRing(LiveRingView):
 
     def close(self) -> None:
         """Stop following the group. The last ring stays usable. A second call does nothing."""
-        self._follower.close()
+        self._close()
 
     def __enter__(self) -> LiveRing:
         return self

@@ -20,32 +20,44 @@ from quorate.recipes.context import Notifier, RecipeContext, TaskRunner, ThreadR
 from quorate.recipes.handle import HeldPermit, TaskHandle, ThreadHandle
 from quorate.recipes.inspection import AsyncInspection, Inspection
 from quorate.recipes.options import PermitOptions, permit_options
+from quorate.recipes.weak_values import WeakValues
 from quorate.store.views import RWLOCK_CAPACITY, PermitKind
 
 __all__ = ["AsyncRWLock", "AsyncTakeable", "RWLock", "Takeable"]
 
-_sides: Final[dict[tuple[bytes, object], dict[int, weakref.ref[Acquisition]]]] = {}
-"""The held sides of read-write locks in this process, by name and by the thread or task that acquired them. They show
-requests that would wait for their own caller. Changed by single steps that are atomic."""
+
+@final
+class _Sides:
+    """The sides of one read-write lock that one thread or task has acquired. Their holders keep this object alive."""
+
+    def __init__(self) -> None:
+        self.acquisitions: list[weakref.ref[Acquisition]] = []
+
+
+_sides: Final[WeakValues[tuple[bytes, object], _Sides]] = WeakValues()
+"""By name and caller. They show requests that would wait for their own caller."""
 
 
 def _caller() -> object:
-    """Return the current task, or the thread if there is none."""
+    """Return a weak reference to the current task, or the id of the thread if there is none."""
     try:
         task = asyncio.current_task()
     except RuntimeError:
         task = None
-    return threading.get_ident() if task is None else task
+    return threading.get_ident() if task is None else weakref.ref(task)
 
 
 @final
 class SideHolders(PermitHolders):
     """The holder of one side of a read-write lock."""
 
+    _sides: _Sides | None = None  # of the caller that acquired it last
+
     def acquire(self, notifier: Notifier, owner: object, timeout: float | None) -> Flow[bool]:
         """Return whether it was granted in time. Raises Rejected if the caller would wait for itself."""
         caller = self.options.name, _caller()
-        for reference in list(_sides.get(caller, {}).values()):
+        sides = _sides[caller] = _sides.get(caller) or _Sides()
+        for reference in sides.acquisitions:
             other = reference()
             if (
                 other is not None
@@ -61,16 +73,8 @@ class SideHolders(PermitHolders):
         granted = yield from super().acquire(notifier, owner, timeout)
         acquisition = self.of(owner)
         if granted and acquisition is not None:
-            number = id(acquisition)
-
-            def forget(_: object) -> None:
-                sides = _sides.get(caller)
-                if sides is not None:
-                    sides.pop(number, None)
-                    if not sides:
-                        _sides.pop(caller, None)
-
-            _sides.setdefault(caller, {})[number] = weakref.ref(acquisition, forget)
+            sides.acquisitions = [*(known for known in sides.acquisitions if known()), weakref.ref(acquisition)]
+            self._sides = sides
         return granted
 
 

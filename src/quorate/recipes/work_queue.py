@@ -28,9 +28,9 @@ below ``d/``, each of these items has a claim.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import time
+import weakref
 from collections.abc import Iterable
 from typing import Any, Final, final
 
@@ -74,8 +74,6 @@ RETURNED: Final = "returned"
 class Delivery:
     """An item that one consumer works on. ``end`` says how it ended, or is None."""
 
-    __slots__ = ("client_session", "deliveries", "end", "id", "name", "possible_end", "token", "value")
-
     def __init__(
         self, name: Name, client_session: ClientSession, item: bytes, token: bytes, deliveries: int, value: bytes
     ) -> None:
@@ -87,6 +85,9 @@ class Delivery:
         self.value: Final = value
         self.end: str | None = None
         self.possible_end: str | None = None  # it was requested, and its outcome is not known
+        # The item goes back if the call that took it is interrupted, or if its consumer drops it.
+        self._finalizer: Final = weakref.finalize(self, _release_claim, name, client_session, item, token)
+        self._finalizer.atexit = False
 
     @property
     def claim(self) -> bytes:
@@ -100,7 +101,7 @@ class Delivery:
     def give_back(self) -> None:
         """Return the item to the queue without waiting, unless the delivery has ended."""
         if self.end is None:
-            self.end = RETURNED
+            self._ended(RETURNED)
             _release_claim(self.name, self.client_session, self.id, self.token)
 
     def finish(self, end: str, timeout: float | None) -> Flow[None]:
@@ -117,22 +118,20 @@ class Delivery:
         try:
             outcome = yield from transact(context, is_mine, then, context.seconds(timeout), self.client_session)
         except SessionLost:
-            self.end = "given to other consumers, because the session was lost"
+            self._ended("given to other consumers, because the session was lost")
             raise
         except NotHappened:
             self.possible_end = before
             raise
         if outcome.succeeded or before == end:
-            self.end = end
+            self._ended(end)
             return
-        self.end = before or "taken away by hand"
+        self._ended(before or "taken away by hand")
         raise Rejected(f"the item was {self.end} before")
 
-    def __del__(self) -> None:
-        # No consumer can finish it any more: the call that took it was interrupted, or its consumer dropped it. While
-        # the interpreter shuts down this may fail, but then the session ends too.
-        with contextlib.suppress(Exception):
-            self.give_back()
+    def _ended(self, end: str) -> None:
+        self.end = end
+        self._finalizer.detach()  # `weak_values.py` says why
 
     def __repr__(self) -> str:
         state = self.end or ("held" if self.held() else "not certainly held")
