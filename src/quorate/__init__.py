@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
+from quorate.engine.imports import lazy_import as _lazy_import
 from quorate.errors import (
     AccessDenied,
     CallCycle,
@@ -195,9 +196,11 @@ _LATER: Final = {
 
 def __getattr__(name: str) -> Any:
     if name in _LATER:
-        found = getattr(importlib.import_module(f"{__name__}.{_LATER[name]}"), name)
+        with _lazy_import():
+            found = getattr(importlib.import_module(f"{__name__}.{_LATER[name]}"), name)
     elif name in ("aio", "op"):
-        found = importlib.import_module(f"{__name__}.{'aio' if name == 'aio' else 'api.op'}")
+        with _lazy_import():
+            found = importlib.import_module(f"{__name__}.{'aio' if name == 'aio' else 'api.op'}")
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = found

@@ -19,6 +19,7 @@ from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.keys import Fence, Key, Value
 from quorate.client.runner import AsyncRunner
+from quorate.engine.imports import lazy_import
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.opening import Opening, opening
 from quorate.store import KeyValue
@@ -350,7 +351,8 @@ class Client:
         ``type`` is a msgspec.Struct, a dataclass or ``dict[str, ...]``. Without it the settings are a dictionary of
         plain values. ``timeout`` limits the first read. Raises ConfigError if a value cannot be used.
         """
-        from quorate.mapping.mapping import AsyncLiveMapping
+        with lazy_import():
+            from quorate.mapping.mapping import AsyncLiveMapping
 
         return await AsyncLiveMapping.open(self, prefix, type, timeout)
 
@@ -358,7 +360,8 @@ class Client:
     def services(self) -> AsyncServices:
         """Registration and discovery of services: see :class:`Services`."""
         if self._services is None:
-            from quorate.services.services import AsyncServices
+            with lazy_import():
+                from quorate.services.services import AsyncServices
 
             self._services = AsyncServices(self)
         return self._services
@@ -385,7 +388,8 @@ class Client:
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
         """
-        from quorate.recipes.lock import AsyncLock
+        with lazy_import():
+            from quorate.recipes.lock import AsyncLock
 
         return AsyncLock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -407,7 +411,8 @@ class Client:
 
         The options are those of :meth:`lock`. ``timeout`` covers all of them.
         """
-        from quorate.recipes.multi_lock import AsyncMultiLock
+        with lazy_import():
+            from quorate.recipes.multi_lock import AsyncMultiLock
 
         return AsyncMultiLock(
             self._core, self._runner, names, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -416,7 +421,8 @@ class Client:
 
     def counter(self, name: Key) -> AsyncCounter:
         """Return an integer that many processes add to, each addition exactly once: see :class:`Counter`."""
-        from quorate.recipes.counter import AsyncCounter
+        with lazy_import():
+            from quorate.recipes.counter import AsyncCounter
 
         return AsyncCounter(self._core, self._runner, name)
 
@@ -427,13 +433,15 @@ class Client:
         All users of the ring must pass the same ``vnodes`` and ``seed``, otherwise it raises Rejected. ``timeout``
         limits the first read of the members.
         """
-        from quorate.recipes.ring import AsyncLiveRing
+        with lazy_import():
+            from quorate.recipes.ring import AsyncLiveRing
 
         return await AsyncLiveRing.open(self._core, self._runner, name, vnodes, seed, timeout)
 
     def group(self, name: Key) -> AsyncGroup:
         """Return a group of processes that exist as long as they are alive: see :class:`Group`."""
-        from quorate.recipes.group import AsyncGroup
+        with lazy_import():
+            from quorate.recipes.group import AsyncGroup
 
         return AsyncGroup(self._core, self._runner, name)
 
@@ -442,19 +450,22 @@ class Client:
 
         If a consumer gives no sign of life for ``lease`` seconds, others get its items.
         """
-        from quorate.recipes.queue import AsyncQueue
+        with lazy_import():
+            from quorate.recipes.queue import AsyncQueue
 
         return AsyncQueue(self._core, self._runner, name, lease)
 
     def barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> AsyncBarrier:
         """Return a place where ``parties`` wait until all have arrived, any number of times: see :class:`Barrier`."""
-        from quorate.recipes.barrier import AsyncBarrier
+        with lazy_import():
+            from quorate.recipes.barrier import AsyncBarrier
 
         return AsyncBarrier(self._core, self._runner, name, parties, lease)
 
     def double_barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> AsyncDoubleBarrier:
         """Return a barrier for ``parties`` that start and end together: see :class:`DoubleBarrier`."""
-        from quorate.recipes.double_barrier import AsyncDoubleBarrier
+        with lazy_import():
+            from quorate.recipes.double_barrier import AsyncDoubleBarrier
 
         return AsyncDoubleBarrier(self._core, self._runner, name, parties, lease)
 
@@ -474,7 +485,8 @@ class Client:
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
         """
-        from quorate.recipes.rwlock import AsyncRWLock
+        with lazy_import():
+            from quorate.recipes.rwlock import AsyncRWLock
 
         return AsyncRWLock(
             self._core,
@@ -499,7 +511,8 @@ class Client:
         """Return a semaphore with this many units: see :class:`Semaphore`. The other options are those of
         :meth:`rwlock`.
         """
-        from quorate.recipes.semaphore import AsyncSemaphore
+        with lazy_import():
+            from quorate.recipes.semaphore import AsyncSemaphore
 
         return AsyncSemaphore(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
@@ -516,7 +529,8 @@ class Client:
         on_lost: Callable[[str], Any] | None = None,
     ) -> AsyncElection:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
-        from quorate.recipes.election import AsyncElection
+        with lazy_import():
+            from quorate.recipes.election import AsyncElection
 
         return AsyncElection(
             self._core,
@@ -541,7 +555,8 @@ class Client:
 
         The options are those of :meth:`rwlock`.
         """
-        from quorate.recipes.sticky import AsyncStickyLock
+        with lazy_import():
+            from quorate.recipes.sticky import AsyncStickyLock
 
         return AsyncStickyLock(
             self._core, self._runner, name, lease=lease, timeout=timeout, on_suspect=on_suspect, on_lost=on_lost

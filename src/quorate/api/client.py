@@ -15,6 +15,7 @@ from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
+from quorate.engine.imports import lazy_import
 from quorate.recipes.context import ThreadRunner
 from quorate.store import KeyValue
 
@@ -328,7 +329,8 @@ class Client:
         ``type`` is a msgspec.Struct, a dataclass or ``dict[str, ...]``. Without it the settings are a dictionary of
         plain values. ``timeout`` limits the first read. Raises ConfigError if a value cannot be used.
         """
-        from quorate.mapping.mapping import LiveMapping
+        with lazy_import():
+            from quorate.mapping.mapping import LiveMapping
 
         return LiveMapping.open(self, prefix, type, timeout)
 
@@ -336,7 +338,8 @@ class Client:
     def services(self) -> Services:
         """Registration and discovery of services: see :class:`Services`."""
         if self._services is None:
-            from quorate.services.services import Services
+            with lazy_import():
+                from quorate.services.services import Services
 
             self._services = Services(self)
         return self._services
@@ -363,7 +366,8 @@ class Client:
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
         """
-        from quorate.recipes.lock import Lock
+        with lazy_import():
+            from quorate.recipes.lock import Lock
 
         return Lock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -385,7 +389,8 @@ class Client:
 
         The options are those of :meth:`lock`. ``timeout`` covers all of them.
         """
-        from quorate.recipes.multi_lock import MultiLock
+        with lazy_import():
+            from quorate.recipes.multi_lock import MultiLock
 
         return MultiLock(
             self._core, self._runner, names, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -394,7 +399,8 @@ class Client:
 
     def counter(self, name: Key) -> Counter:
         """Return an integer that many processes add to, each addition exactly once: see :class:`Counter`."""
-        from quorate.recipes.counter import Counter
+        with lazy_import():
+            from quorate.recipes.counter import Counter
 
         return Counter(self._core, self._runner, name)
 
@@ -404,13 +410,15 @@ class Client:
         All users of the ring must pass the same ``vnodes`` and ``seed``, otherwise it raises Rejected. ``timeout``
         limits the first read of the members.
         """
-        from quorate.recipes.ring import LiveRing
+        with lazy_import():
+            from quorate.recipes.ring import LiveRing
 
         return LiveRing.open(self._core, self._runner, name, vnodes, seed, timeout)
 
     def group(self, name: Key) -> Group:
         """Return a group of processes that exist as long as they are alive: see :class:`Group`."""
-        from quorate.recipes.group import Group
+        with lazy_import():
+            from quorate.recipes.group import Group
 
         return Group(self._core, self._runner, name)
 
@@ -419,19 +427,22 @@ class Client:
 
         If a consumer gives no sign of life for ``lease`` seconds, others get its items.
         """
-        from quorate.recipes.queue import Queue
+        with lazy_import():
+            from quorate.recipes.queue import Queue
 
         return Queue(self._core, self._runner, name, lease)
 
     def barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> Barrier:
         """Return a place where ``parties`` wait until all have arrived, any number of times: see :class:`Barrier`."""
-        from quorate.recipes.barrier import Barrier
+        with lazy_import():
+            from quorate.recipes.barrier import Barrier
 
         return Barrier(self._core, self._runner, name, parties, lease)
 
     def double_barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> DoubleBarrier:
         """Return a barrier for ``parties`` that start and end together: see :class:`DoubleBarrier`."""
-        from quorate.recipes.double_barrier import DoubleBarrier
+        with lazy_import():
+            from quorate.recipes.double_barrier import DoubleBarrier
 
         return DoubleBarrier(self._core, self._runner, name, parties, lease)
 
@@ -451,7 +462,8 @@ class Client:
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
         """
-        from quorate.recipes.rwlock import RWLock
+        with lazy_import():
+            from quorate.recipes.rwlock import RWLock
 
         return RWLock(
             self._core,
@@ -476,7 +488,8 @@ class Client:
         """Return a semaphore with this many units: see :class:`Semaphore`. The other options are those of
         :meth:`rwlock`.
         """
-        from quorate.recipes.semaphore import Semaphore
+        with lazy_import():
+            from quorate.recipes.semaphore import Semaphore
 
         return Semaphore(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
@@ -493,7 +506,8 @@ class Client:
         on_lost: Callable[[str], Any] | None = None,
     ) -> Election:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
-        from quorate.recipes.election import Election
+        with lazy_import():
+            from quorate.recipes.election import Election
 
         return Election(
             self._core,
@@ -518,7 +532,8 @@ class Client:
 
         The options are those of :meth:`rwlock`.
         """
-        from quorate.recipes.sticky import StickyLock
+        with lazy_import():
+            from quorate.recipes.sticky import StickyLock
 
         return StickyLock(
             self._core, self._runner, name, lease=lease, timeout=timeout, on_suspect=on_suspect, on_lost=on_lost

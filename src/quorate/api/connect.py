@@ -14,6 +14,7 @@ from quorate.backends.urls import ServiceUrl, is_service_url, parse_service_url
 from quorate.client.flow import seconds
 from quorate.client.keys import key_of
 from quorate.client.urls import parse_cluster, parse_url
+from quorate.engine.imports import lazy_import
 from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
 from quorate.recipes.context import TaskRunner
@@ -40,8 +41,9 @@ def core_of(
         timeout = TIMEOUT if target.timeout is None else target.timeout
     limit = seconds(timeout)
     prefix = key_of(target.namespace) if target.namespace else b""
-    from quorate.client._client import NativeClient
-    from quorate.client.remote import RemoteBackend
+    with lazy_import():
+        from quorate.client._client import NativeClient
+        from quorate.client.remote import RemoteBackend
 
     def open() -> NativeClient:
         return NativeClient(
@@ -58,7 +60,8 @@ def _core_of_service(url: ServiceUrl, timeout: float | None, cluster: str | None
     if timeout is None:
         timeout = TIMEOUT if url.timeout is None else url.timeout
     limit = seconds(timeout)
-    from quorate.backends.connect import backend_of
+    with lazy_import():
+        from quorate.backends.connect import backend_of
 
     return Core(backend_of(url), url.namespace.encode(), limit)
 

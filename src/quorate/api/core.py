@@ -30,6 +30,7 @@ from quorate.errors import (
 )
 from quorate.limits import LABEL_BYTES_MAX
 from quorate.store import KeyValue, Reader, commands
+from quorate.store._store import decode_parts
 from quorate.store.views import Result, ResultFlag
 
 __all__ = ["TIMEOUT", "Committed", "Core", "Found", "TransactionParts"]
@@ -255,8 +256,6 @@ class Core:
         result = checked((yield from self.backend.write(command, self.seconds(timeout), client_session)))
         if ResultFlag.SHORT in result.flags:
             return Committed(result.succeeded, result.revision, None)
-        from quorate.store._store import decode_parts
-
         branch = parts._then if result.succeeded else parts._otherwise
         found = decode_parts(result.body, len(prefix))
         results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, found, strict=True))

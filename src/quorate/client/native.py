@@ -23,6 +23,7 @@ from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
 from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of
 from quorate.engine import messages
+from quorate.engine.imports import lazy_import
 from quorate.engine.messages import Kind
 from quorate.engine.slot import Slot, Turn
 from quorate.errors import (
@@ -81,7 +82,8 @@ def own_label() -> str:
 
 def _background() -> BackgroundLoop:
     if "gevent.monkey" in sys.modules:
-        from quorate.client import greenlets  # only programs with gevent need it
+        with lazy_import():
+            from quorate.client import greenlets  # only programs with gevent need it
 
         if greenlets.is_patched():
             greenlets.prepare()
@@ -139,7 +141,8 @@ class NativeBackend:
 
     def load(self, commands: list[bytes], *, count: int, window: int, timeout: float) -> dict[str, Any]:
         """Send many commands natively and measure them; see ``client/load.pxi``. Blocks."""
-        from quorate.client._client import load
+        with lazy_import():
+            from quorate.client._client import load
 
         self._check_open()
         return load(self._engine(), commands, count=count, window=window, timeout=timeout)

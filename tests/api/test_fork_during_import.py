@@ -1,0 +1,52 @@
+"""A child that is forked while another thread imports a part of Quorate can use that part."""
+
+import subprocess
+import sys
+
+import pytest
+
+from api.faces import url_of
+
+PROGRAM = """
+import faulthandler, os, sys, threading
+import quorate
+
+url, module, call = sys.argv[1:]
+is_importing, is_forking = threading.Event(), threading.Event()
+
+def pause_import(frame, event, argument):
+    if frame.f_globals.get("__name__") == module:
+        sys.settrace(None)
+        is_importing.set()
+        is_forking.wait()
+
+def work():
+    sys.settrace(pause_import)
+    eval(call)
+
+thread = threading.Thread(target=work)
+thread.start()
+assert is_importing.wait(60), "the call does not import the module"
+os.register_at_fork(before=is_forking.set)  # the newest hook runs first
+if os.fork() == 0:
+    faulthandler.dump_traceback_later(30, exit=True)
+    eval(call)
+    os._exit(0)
+thread.join()
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.native
+@pytest.mark.parametrize(
+    ("module", "call"),
+    [
+        ("quorate.api.connect", "quorate.connect"),
+        ("quorate.client.remote", "quorate.connect(url).get('key')"),
+        ("quorate.recipes.lock", "quorate.connect(url).lock('name')"),
+    ],
+)
+def test_child_can_use_what_another_thread_was_importing(one_node, module, call):
+    command = [sys.executable, "-W", "ignore:This process", "-c", PROGRAM, url_of(one_node), module, call]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
