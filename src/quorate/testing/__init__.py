@@ -4,6 +4,8 @@
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
 - :class:`History` and :func:`check`: record what clients saw, and judge it.
 - :class:`FlowRig`: recipes on a real store, one step at a time, with an interruption at any wait.
+- :class:`PostgresServer` and :class:`PgBouncer`: real servers for apps that keep their state in PostgreSQL.
+- :class:`StateStoreSuite`: the tests that every store of components must pass. It needs msgspec.
 - The pytest fixtures ``quorate_cluster`` and ``sim_cluster``: see :mod:`quorate.testing.fixtures`.
 
 Names are imported on first use, because every pytest run of an environment with Quorate imports this package.
@@ -18,12 +20,14 @@ if TYPE_CHECKING:
     from quorate.testing.flows import FlowClient, FlowRig, FlowTask
     from quorate.testing.history import NEVER, History, Operation
     from quorate.testing.linearizability import MUTEX, REGISTER, Model, Verdict, check
+    from quorate.testing.postgres import PgBouncer, PostgresServer
     from quorate.testing.processes import ProcessCluster
     from quorate.testing.simulation.cluster import SimCluster
     from quorate.testing.simulation.failure import SimulationFailed
     from quorate.testing.simulation.profiles import PROFILES, Profile
     from quorate.testing.simulation.seeds import Outcome, find_violation, run_many, run_seed
     from quorate.testing.simulation.state_machine import Registers, StateMachine
+    from quorate.testing.stores import StateStoreSuite as StateStoreSuite
 
 __all__ = [
     "MUTEX",
@@ -37,6 +41,8 @@ __all__ = [
     "Model",
     "Operation",
     "Outcome",
+    "PgBouncer",
+    "PostgresServer",
     "ProcessCluster",
     "Profile",
     "Registers",
@@ -54,6 +60,7 @@ _MODULES = (
     "flows",
     "history",
     "linearizability",
+    "postgres",
     "processes",
     "simulation.cluster",
     "simulation.failure",
@@ -64,6 +71,8 @@ _MODULES = (
 
 
 def __getattr__(name: str) -> Any:
+    if name == "StateStoreSuite":  # not in __all__, so that `import *` works without msgspec
+        return importlib.import_module(f"{__name__}.stores").StateStoreSuite
     if name in __all__:
         for module_name in _MODULES:
             module = importlib.import_module(f"{__name__}.{module_name}")

@@ -14,7 +14,7 @@ import msgspec
 
 from quorate.app.model.slots import Slot, SlotId
 
-__all__ = ["TIMED", "Address", "Commit", "Due", "Entry", "Kind", "StateStore"]
+__all__ = ["TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "Kind", "Row", "StateStore"]
 
 Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed"]
 """What an entry is; docs/internals/state.md has the formats."""
@@ -85,7 +85,10 @@ class StateStore(Protocol):
     """The size in bytes up to which a head or an entry certainly fits."""
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
-        """Take a slot. When this returns, no commit of a lower epoch takes effect any more. May be repeated."""
+        """Take a slot. When this returns, no commit of a lower epoch takes effect any more.
+
+        May be repeated, and may raise Moved if the slot was taken at a higher epoch.
+        """
 
     async def load(self, address: Address) -> tuple[int, bytes]:
         """Return the version and the head of a key. The head is empty if there is none."""
@@ -112,3 +115,25 @@ class StateStore(Protocol):
 
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """Return the first ``limit`` keys from ``start`` on that have a head, in the order of their bytes."""
+
+
+class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A head or an entry in the form that all stores share. Only timed entries have a ``slot``."""
+
+    component: str
+    key: bytes
+    kind: Kind | Literal["head"]
+    slot: Slot | None
+    name: bytes
+    value: bytes | None
+    due: float | None = None
+
+
+class BulkStore(Protocol):
+    """What export, import and migrate need of a store. They use it only while the app is stopped."""
+
+    def dump(self) -> AsyncIterator[list[Row]]:
+        """Yield all rows in pages of bounded size, in any order. The caller may change rows that it has received."""
+
+    async def restore(self, rows: Sequence[Row]) -> None:
+        """Write rows regardless of epochs and versions, and delete those whose value is None. This is not atomic."""

@@ -1,0 +1,37 @@
+"""The conformance suite on the default store, over each coordination service."""
+
+import contextlib
+
+import pytest
+
+from backends.conftest import service_url, shared_cluster
+from quorate import aio
+from quorate.app.model.slots import claim_key
+from quorate.app.state.cluster import ClusterStore
+from quorate.testing import StateStoreSuite
+
+__all__ = ["service_url", "shared_cluster"]
+
+
+class TestOverQuorate(StateStoreSuite):
+    @pytest.fixture(autouse=True)
+    def service(self, url):
+        self.url = url
+
+    @contextlib.asynccontextmanager
+    async def open_store(self):
+        async with aio.connect(self.url, timeout=60) as client:
+            self.client = client.namespace(".quorate/app/shop/")
+            yield ClusterStore(self.client)
+
+    async def claim(self, slot_id):
+        await self.client.delete(claim_key(*slot_id))
+        await self.client.put(claim_key(*slot_id), b"worker")
+        return (await self.client.get(claim_key(*slot_id))).create_revision
+
+
+@pytest.mark.slow
+class TestOverOtherServices(TestOverQuorate):
+    @pytest.fixture(autouse=True)
+    def service(self, service_url):
+        self.url = service_url

@@ -1,0 +1,42 @@
+"""Real PostgreSQL servers. Without one, the tests of this folder are skipped with the reason."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from app.conftest import address, url
+from quorate.errors import Unsupported
+from quorate.testing import PgBouncer, PostgresServer, ProcessCluster
+
+__all__ = ["address", "url"]
+
+
+def installed(kind, *arguments):
+    """Return a server that is not started yet, or skip the test."""
+    pytest.importorskip("asyncpg")
+    if not Path(os.environ.get("QUORATE_SERVERS") or ".").exists():
+        pytest.skip("PostgreSQL is hidden with the other servers, because the directory QUORATE_SERVERS does not exist")
+    try:
+        return kind(*arguments)
+    except Unsupported as reason:
+        pytest.skip(str(reason))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def postgres():
+    """A test that disturbs this server repairs it. Killing processes loses nothing without fsync."""
+    with installed(PostgresServer, {"fsync": "off"}) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def pgbouncer(postgres):
+    with installed(PgBouncer, postgres) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ProcessCluster(1, durability="memory") as cluster:
+        yield cluster

@@ -1,0 +1,47 @@
+"""The conformance suite on PostgreSQL: directly, behind PgBouncer, and with a role that is limited to its schema."""
+
+import contextlib
+
+import pytest
+
+from quorate.testing import StateStoreSuite
+
+
+@contextlib.asynccontextmanager
+async def bare_store(url, app="shop"):
+    """A store without a cluster."""
+    from quorate.app.state.postgres.catalog import Catalog
+    from quorate.app.state.postgres.database import Database
+    from quorate.app.state.postgres.store import PostgresStore
+    from quorate.app.state.postgres.url import parse_url
+
+    with contextlib.closing(Database(parse_url(url))) as database:
+        catalog = Catalog(database, app)
+        store = PostgresStore(database, (await catalog.register()).number, await catalog.claim("test"))
+        try:
+            yield store
+        finally:
+            await store.close()
+
+
+class TestPostgres(StateStoreSuite):
+    @pytest.fixture(autouse=True)
+    def database(self, postgres, request):
+        self.url, self.app = postgres.store_url("Shared by-all.ü"), request.node.name
+
+    def open_store(self):
+        return bare_store(self.url, self.app)
+
+
+@pytest.mark.slow
+class TestBehindPgBouncer(TestPostgres):
+    @pytest.fixture(autouse=True)
+    def database(self, pgbouncer):
+        self.url, self.app = pgbouncer.store_url(), "shop"
+
+
+@pytest.mark.slow
+class TestLimitedRole(TestPostgres):
+    @pytest.fixture(autouse=True)
+    def database(self, postgres):
+        self.url, self.app = postgres.limited_url(), "shop"
