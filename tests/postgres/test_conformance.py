@@ -11,13 +11,9 @@ from quorate.testing import StateStoreSuite
 async def bare_store(url, app="shop"):
     """A store without a cluster."""
     from quorate.app.state.postgres.catalog import Catalog
-    from quorate.app.state.postgres.database import Database
-    from quorate.app.state.postgres.store import PostgresStore
-    from quorate.app.state.postgres.url import parse_url
 
-    with contextlib.closing(Database(parse_url(url))) as database:
-        catalog = Catalog(database, app)
-        store = PostgresStore(database, (await catalog.register()).number, await catalog.claim("test"))
+    with contextlib.closing(Catalog(url, app)) as catalog:
+        store = catalog.open_store(await catalog.register(), await catalog.claim("test"))
         try:
             yield store
         finally:

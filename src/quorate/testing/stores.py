@@ -201,7 +201,10 @@ class StateStoreSuite:
     @_test
     async def test_oversized_commit_is_stored_or_refused_whole(self) -> None:
         many = [_entry("item", b"%d" % number) for number in range(self.store.entries_max + 10)]
-        for key, entries in ((b"many", many), (b"big", [many[0], _entry("item", b"1", bytes(2 * self.store.value_max))])):
+        for key, entries in (
+            (b"many", many),
+            (b"big", [many[0], _entry("item", b"1", bytes(2 * self.store.value_max))]),
+        ):
             address = Address("Cart", 1, key)
             commits = [await self._prepare(address, b"head", *entries), await self._prepare(BEN, key)]
             outcome, neighbor = await asyncio.gather(*(_outcome(self.store.commit(commit)) for commit in commits))

@@ -13,6 +13,7 @@ All parts but the last are percent-encoded. Quorate 0.1 reads and writes the fir
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import struct
 import time
@@ -30,7 +31,7 @@ from quorate.app.model.slots import SlotId, claim_key
 from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind
 from quorate.client.keys import prefix_end
-from quorate.errors import Indeterminate, LimitExceeded, Moved, NodeFailed, QuorateError, SessionLost
+from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, NodeFailed, QuorateError, SessionLost
 from quorate.store import KeyValue
 
 __all__ = ["ClusterStore"]
@@ -59,7 +60,7 @@ class ClusterStore:
         self._client = client
         self._operations_max = client.capabilities.transaction_operations
         self.entries_max = self._operations_max - 2  # the claim and the head
-        self.value_max = client.capabilities.value_max
+        self.value_max = client.capabilities.value_max - _TIME.size
         self._loop = asyncio.get_running_loop()
         self._requests: deque[_Request] = deque()
         self._writers: set[asyncio.Task[Any] | None] = set()
@@ -172,13 +173,15 @@ class ClusterStore:
         try:
             revision = await self._transact(group)
         except QuorateError as error:
-            if len(group) > 1 and isinstance(error, (Moved, LimitExceeded)):  # find out which commit was refused
+            if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
                 await asyncio.gather(*(self._write([request]) for request in group))
                 return
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
+            if isinstance(error, InvalidArgument):  # too many operations, or too long a row
+                failure = LimitExceeded(str(error))
             for _, _, future in group:
                 if not future.done():
-                    future.set_exception(failure)
+                    future.set_exception(copy.copy(failure))  # callers add their key to the message
             return
         for commit, _, future in group:
             if not future.done():

@@ -77,6 +77,8 @@ class StateStore(Protocol):
 
     Every method ends in finite time and raises only a :class:`~quorate.QuorateError`. Reads see all commits that have
     returned, and they raise if they cannot: a store never reports missing state because it is unavailable.
+
+    A store may have a text attribute ``identity`` without credentials. The app records it, and refuses any other.
     """
 
     entries_max: int

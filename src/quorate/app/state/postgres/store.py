@@ -56,7 +56,8 @@ class PostgresStore:
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
-        for batcher in (self._takes, self._loads, self._gets, self._scans, *self._lanes):
+        batchers: list[Batcher[Any, Any]] = [self._takes, self._loads, self._gets, self._scans, *self._lanes]
+        for batcher in batchers:
             await batcher.close()
 
     async def _select(self, function: str, *arguments: object) -> list[Any]:
@@ -173,7 +174,9 @@ class PostgresStore:
         for first_kind in ("head", ""):
             last = ("", b"", first_kind, "", b"")
             while rows := await self._select("dump", *last):
-                yield [Row(component, key, kind, _decode_slot(slot), *rest) for component, key, kind, slot, *rest in rows]
+                yield [
+                    Row(component, key, kind, _decode_slot(slot), *rest) for component, key, kind, slot, *rest in rows
+                ]
                 last = rows[-1][:5]
 
     async def restore(self, rows: Sequence[Row]) -> None:
