@@ -376,13 +376,17 @@ class Tls:
             "-days",
             "2",
         ]
-        _run([*new, "-subj", "/CN=tests", "-keyout", "authority.key", "-out", str(self.authority)], folder)
+        usage = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]  # Python 3.13 and later require it
+        _run([*new, *usage, "-subj", "/CN=tests", "-keyout", "authority.key", "-out", str(self.authority)], folder)
         signed = ["-CA", str(self.authority), "-CAkey", "authority.key", "-addext", names]
         signed += ["-addext", "basicConstraints=critical,CA:FALSE"]
         _run([*new, *signed, "-subj", "/CN=localhost", "-keyout", str(self.key), "-out", str(self.certificate)], folder)
 
     def context(self) -> ssl.SSLContext:
-        return ssl.create_default_context(cafile=str(self.authority))
+        context = ssl.create_default_context(cafile=str(self.authority))
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+        context.load_cert_chain(self.certificate, self.key)
+        return context
 
 
 def _end_with_parent() -> None:

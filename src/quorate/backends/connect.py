@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+
 from quorate.backends.backend import ServiceBackend
+from quorate.backends.environment import with_environment
 from quorate.backends.service import Service
 from quorate.backends.urls import ServiceUrl
 
@@ -11,6 +14,7 @@ __all__ = ["backend_of"]
 
 def backend_of(url: ServiceUrl) -> ServiceBackend:
     """Return a backend that connects in the background. Raise ConfigError if the client library is missing."""
+    url = with_environment(url, os.environ)
     return ServiceBackend(lambda: _service_of(url), url.namespace.encode(), url.shown, url.options.get("label", ""))
 
 

@@ -433,8 +433,14 @@ class Consul:
     def __init__(self, url: ServiceUrl) -> None:
         self.url: Final = url
         self.agents: Final = Agents(
-            url.hosts, context_of(url), url.password or url.user, self._handle_failure, self._handle_recovery
+            url.hosts,
+            context_of(url),
+            url.password or url.user,
+            self._handle_failure,
+            self._handle_recovery,
+            url.options.get("server_name"),
         )
+        self.uses_catalog: Final = url.switch("catalog", False)
         self.absent: Final = f"{url.namespace}.quorate/backend/absent".encode()
         self._flags = itertools.count(random.getrandbits(62))
         self._sessions: dict[_Session, None] = {}
@@ -462,7 +468,6 @@ class Consul:
         self._sessions[session] = None
         self._signals.put(None)
         if self._starts.take():
-            self.agents.start()
             threading.Thread(target=self._keep, name="quorate-consul-keeper", daemon=True).start()
         return session.opened
 
@@ -548,6 +553,8 @@ class Consul:
     def close(self) -> None:
         self.over = True
         self._signals.put(None)
+        if self._starts.take():  # otherwise the keeper does it
+            self.agents.close()
         for session in list(self._sessions):  # of a client that was collected without close()
             for watch in list(session.watches):
                 watch.stop()

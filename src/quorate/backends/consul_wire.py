@@ -21,6 +21,7 @@ from quorate.backends.reply import Reply
 from quorate.engine.slot import Slot
 from quorate.errors import (
     AccessDenied,
+    ConfigError,
     ConnectionLost,
     Indeterminate,
     LimitExceeded,
@@ -104,8 +105,8 @@ class Connection:
                 agents.failures = 0
                 agents.trouble = ""
                 agents.on_recovery()
-            on_recovery = json.loads(read) if read and response.status != 404 else None
-            return Answer(response.status, int(response.getheader(INDEX) or 0), on_recovery)
+            content = json.loads(read) if read and response.status != 404 else None
+            return Answer(response.status, int(response.getheader(INDEX) or 0), content)
         problem = _error_of(response.status, read.decode(errors="replace").strip())
         if isinstance(problem, (NoQuorum, Indeterminate)):
             agents.leave(host, str(problem))
@@ -124,12 +125,12 @@ class Connection:
                 return line
             self._host = agents.current
             host, port = agents.url_hosts[self._host]
-            if agents.context is None:
-                line = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
-            else:
-                line = http.client.HTTPSConnection(host, port, timeout=CONNECT_SECONDS, context=agents.context)
+            line = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
+            line.auto_open = 0  # it would connect again without TLS
             try:
                 line.connect()
+                if agents.context is not None:
+                    line.sock = agents.context.wrap_socket(line.sock, server_hostname=agents.server_name or host)
             except OSError as error:
                 line = None
                 trouble = f"{agents.name(self._host)}: {error}"
@@ -189,7 +190,13 @@ class Agents:
         token: str | None,
         on_failure: Callable[[], None],
         on_recovery: Callable[[], None],
+        server_name: str | None = None,
     ) -> None:
+        if token and not (token.isascii() and token.isprintable()):  # the error of http.client would quote it
+            raise ConfigError(
+                "the token for Consul has a line break or another invalid character; give only its SecretID"
+            )
+        self.server_name: Final = server_name  # the name in the agents' certificates, if it is not their host name
         self.url_hosts: Final = hosts
         self.context: Final = context
         self.headers: Final = {"Content-Type": "application/json"} | ({"X-Consul-Token": token} if token else {})
@@ -203,6 +210,7 @@ class Agents:
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._own = threading.local()  # `jobs`: the requests of callbacks in a thread of `_work`
         self._startable: Slot[bool] = Slot(*[True] * THREADS_MOST)  # a value for each thread that can be started
+        self._unstarted = Slot(True)  # taken by the first request
         self._waiting: Slot[bool] = Slot()  # a value for each thread that waits for work
 
     def name(self, host: int) -> str:
@@ -224,6 +232,8 @@ class Agents:
         own: list[_Job] | None = getattr(self._own, "jobs", None)
         if own is None:
             self._jobs.put(job)
+            if self._unstarted.take():
+                self._start()
         else:
             own.append(job)
         return reply
@@ -235,8 +245,8 @@ class Agents:
         else:
             self._jobs.put(call)
 
-    def start(self) -> None:
-        """Start the first thread. Busy threads start the others, so that callers need not wait for that."""
+    def _start(self) -> None:
+        """Start a thread. Busy threads start all but the first, so that callers need not wait for that."""
         if self._startable.take():
             threading.Thread(target=self._work, name="quorate-consul", daemon=True).start()
 
@@ -272,7 +282,7 @@ class Agents:
                 continue
             self._waiting.take()
             if job is not None and not self._waiting:
-                self.start()
+                self._start()
             return job
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ from quorate.errors import (
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 except ImportError as error:
-    raise ConfigError("etcd needs the packages hpack and protobuf: pip install 'quorate[etcd]'") from error
+    raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
 __all__ = ["CREATE", "DELETED", "MOD", "Connection", "message"]
 

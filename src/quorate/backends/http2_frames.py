@@ -16,7 +16,7 @@ from quorate.errors import ConfigError
 try:
     from hpack import Decoder, Encoder, HPACKError
 except ImportError as error:
-    raise ConfigError("etcd needs the packages hpack and protobuf: pip install 'quorate[etcd]'") from error
+    raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
 __all__ = ["content_of", "encode_headers", "frame", "frames_in", "headers_of", "settings_frame", "settings_in"]
 

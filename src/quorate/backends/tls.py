@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from pathlib import Path
 
 from quorate.backends.urls import ServiceUrl
 from quorate.errors import ConfigError
@@ -12,11 +13,18 @@ __all__ = ["context_of"]
 
 def context_of(url: ServiceUrl) -> ssl.SSLContext | None:
     """Return the context for the options ``tls``, ``ca``, ``cert`` and ``key``, or None without TLS."""
-    if not url.switch("tls", "ca" in url.options):
+    if not url.uses_tls:
         return None
     files = [url.options[name] for name in ("ca", "cert", "key") if name in url.options]
+    authority = url.options.get("ca")
     try:
-        context = ssl.create_default_context(cafile=url.options.get("ca"))
+        if authority and Path(authority).is_dir():
+            # OpenSSL would read only files that are named by their hashes.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            for path in filter(Path.is_file, Path(authority).iterdir()):
+                context.load_verify_locations(path)
+        else:
+            context = ssl.create_default_context(cafile=authority)
         if "cert" in url.options:
             context.load_cert_chain(url.options["cert"], url.options.get("key"))
     except (OSError, ssl.SSLError) as error:

@@ -5,6 +5,7 @@ This file only parses and checks them. `client/urls.py` parses the URLs of Quora
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -12,18 +13,23 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
-from quorate.client.urls import VARIABLE
+from quorate.client.urls import VARIABLE, WORDS, bare, redact
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX
 
-__all__ = ["SERVICES", "ServiceUrl", "is_service_url", "parse_service_url"]
+__all__ = ["SERVICES", "TLS_OPTIONS", "ServiceUrl", "is_service_url", "parse_service_url"]
 
 SERVICES: Final = {"zookeeper": 2181, "consul": 8500, "etcd": 2379}
 """The schemes with their default ports."""
-OPTIONS: Final = ("timeout", "label", "tls", "ca", "cert", "key", "check_version")
+OPTIONS: Final = ("timeout", "label", "namespace", "tls", "ca", "cert", "key", "check_version")
 """The options of all services. ``tls``, ``check_version``: yes or no. ``ca``, ``cert``, ``key``: paths of files."""
+OWN_OPTIONS: Final = {"zookeeper": ("sasl", "acl"), "consul": ("catalog", "server_name"), "etcd": ()}
+"""The options that only one service has."""
+TLS_OPTIONS: Final = ("ca", "cert", "key", "server_name")
+"""Each of these options turns TLS on."""
 HOSTS_MAX: Final = 32
-WORDS: Final = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
+
+_log = logging.getLogger("quorate.backends")
 
 
 @dataclass(frozen=True)
@@ -39,10 +45,27 @@ class ServiceUrl:
     options: Mapping[str, str] = field(default_factory=dict)
 
     @property
+    def addresses(self) -> list[str]:
+        """The servers as host:port."""
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.hosts]
+
+    @property
     def shown(self) -> str:
         """The URL without credentials, for messages."""
-        hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.hosts)
-        return f"{self.scheme}://{hosts}/{self.namespace}".rstrip("/")
+        # With a password such as "12/ab", the URL is valid, and the password is read as a port and a prefix.
+        return redact(f"{self.scheme}://{','.join(self.addresses)}/{self.namespace}".rstrip("/"))
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether connections are encrypted."""
+        return self.switch("tls", any(name in self.options for name in TLS_OPTIONS))
+
+    def choice(self, name: str, *choices: str) -> str | None:
+        """Return an option that is one of several words, or None if the URL does not have it."""
+        text = self.options.get(name)
+        if text is not None and text.lower() not in choices:
+            raise ConfigError(f"{self.shown}: {name} is {' or '.join(choices)}, not {text!r}")
+        return text and text.lower()
 
     def switch(self, name: str, usual: bool) -> bool:
         """Return an option that is yes or no. ``usual`` is the default."""
@@ -75,7 +98,7 @@ def is_service_url(url: str | None, *, environ: Mapping[str, str] | None = None)
     (True, False)
     """
     text = (os.environ if environ is None else environ).get(VARIABLE, "") if url is None else url
-    return isinstance(text, str) and _bare(text).partition(":")[0].lower() in SERVICES
+    return isinstance(text, str) and bare(text).partition(":")[0].lower() in SERVICES
 
 
 def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = None) -> ServiceUrl:
@@ -89,33 +112,51 @@ def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = No
     source = "the URL"
     if url is None:
         url, source = (os.environ if environ is None else environ).get(VARIABLE, ""), VARIABLE
-    text = _bare(url)
+    text = bare(url)
+    where = f"{source} {redact(text)!r}"
+    try:
+        return _parse(text, where)
+    except ConfigError:
+        if not re.search(r"(?s)://.*[/?].*@", text):
+            raise
+    # The first error may quote a part of the password as an address or an option.
+    raise ConfigError(
+        f"{where} cannot be read; in a user, password or token write '/' as %2F and '?' as %3F, and in a prefix or an "
+        "option write '@' as %40"
+    )
+
+
+def _parse(text: str, where: str) -> ServiceUrl:
     scheme, _, rest = text.partition("://")
     scheme = scheme.lower()
     rest, _, query = rest.partition("?")
     place, _, path = rest.partition("/")
     credentials, at, hosts = place.rpartition("@")
-    # Messages may be logged, so they must not have the password.
-    where = f"{source} {(scheme + '://' + ('***@' if at else '') + hosts + ('/' + path if path else ''))!r}"
+    scheme = scheme.partition(":")[0]  # without "//", the credentials follow it
     form = f"{scheme}://host:{SERVICES.get(scheme, 0)},host:{SERVICES.get(scheme, 0)}/prefix?timeout=5"
     if scheme not in SERVICES or "://" not in text:
         raise ConfigError(f"{where} does not name a service; write {form}")
     user, colon, password = credentials.partition(":")
-    namespace = unquote(path, errors="replace").strip("/")
-    if len(namespace.encode()) >= KEY_BYTES_MAX // 2:
+    addresses = _hosts(hosts, SERVICES[scheme], where, form)
+    options = _options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)
+    namespace = _namespace(scheme, unquote(path, errors="replace"), options.get("namespace", ""), where)
+    if len(namespace.encode()) > KEY_BYTES_MAX // 2:
         raise ConfigError(f"{where}: a prefix is part of each key, and has at most {KEY_BYTES_MAX // 2} bytes")
     return ServiceUrl(
-        scheme,
-        _hosts(hosts, SERVICES[scheme], where, form),
-        f"{namespace}/" if namespace else "",
-        unquote(user) if at else None,
-        unquote(password) if colon else None,
-        _options(query, where),
+        scheme, addresses, namespace, unquote(user) if at else None, unquote(password) if colon else None, options
     )
 
 
-def _bare(url: str) -> str:
-    return url.strip().strip("\"'\ufeff").strip()
+def _namespace(scheme: str, path: str, option: str, where: str) -> str:
+    """Return the prefix of all keys. Only in etcd is "/billing/" another place than "billing/"."""
+    if path.strip("/") and option:
+        raise ConfigError(f"{where} gives the prefix twice, as a path and as an option; remove one")
+    if scheme == "etcd" and option:
+        return option.removesuffix("/") + "/"
+    name = (option or path).strip("/")
+    if scheme == "etcd" and name and path.startswith("/"):
+        _log.warning("%s: slashes before the prefix are ignored; to keep one, write ?namespace=/PREFIX/", where)
+    return f"{name}/" if name else ""
 
 
 def _hosts(text: str, usual: int, where: str, form: str) -> tuple[tuple[str, int], ...]:
@@ -136,7 +177,7 @@ def _hosts(text: str, usual: int, where: str, form: str) -> tuple[tuple[str, int
     return tuple(found)
 
 
-def _options(query: str, where: str) -> dict[str, str]:
+def _options(query: str, known: tuple[str, ...], where: str) -> dict[str, str]:
     try:
         pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query))
     except ValueError:
@@ -145,8 +186,8 @@ def _options(query: str, where: str) -> dict[str, str]:
     if len(options) != len(pairs):
         raise ConfigError(f"{where} gives an option twice")
     for name in options:
-        if name not in OPTIONS:
-            raise ConfigError(f"{where} has the unknown option {name!r}; there are {', '.join(OPTIONS)}")
+        if name not in known:
+            raise ConfigError(f"{where} has the unknown option {name!r}; there are {', '.join(known)}")
     if len(options.get("label", "").encode()) > LABEL_BYTES_MAX:
         raise ConfigError(f"{where}: a label has at most {LABEL_BYTES_MAX} bytes")
     return options

@@ -18,6 +18,7 @@ import contextlib
 import logging
 import re
 import socket
+import ssl
 import threading
 import time
 import zlib
@@ -27,6 +28,7 @@ from typing import Any, Final, TypeVar, final
 from quorate.backends.reply import Reply, carry, failed
 from quorate.backends.service import Committed, Feed, Found, Row, Write
 from quorate.backends.service import Session as ServiceSession
+from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper_watch import Watch, no_pause
@@ -66,7 +68,7 @@ try:
     from kazoo.protocol.states import KazooState, WatchedEvent
     from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'quorate[zookeeper]'") from error
+    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
 
 __all__ = ["ZooKeeper"]
 
@@ -545,6 +547,10 @@ class ZooKeeper:
     def __init__(self, url: ServiceUrl) -> None:
         self.url: Final = url
         self.acl: Final = None if url.user is None else [make_digest_acl(url.user, url.password or "", all=True)]
+        self._context = context_of(url)
+        if self._context is not None:  # accept the same certificates as kazoo
+            self._context.load_default_certs()
+            self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._root = directory_of(url.namespace.encode().split(b"/")[:-1])
         self._sessions: set[_Session] = set()
         self._over = threading.Event()
@@ -566,19 +572,13 @@ class ZooKeeper:
         """Return a client of kazoo that is not started."""
         url = self.url
         credentials = [] if url.user is None else [("digest", f"{url.user}:{url.password or ''}")]
-        tls = url.switch("tls", "ca" in url.options)
         return KazooClient(
             ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in url.hosts),
             timeout=ttl,
-            handler=Handler(len(url.hosts)),
+            handler=Handler(len(url.hosts), self._context),
             auth_data=credentials,
             connection_retry={"max_tries": -1, "delay": 0.05, "max_delay": 0.25},
             logger=_kazoo_log,
-            use_ssl=tls,
-            check_hostname=tls,
-            ca=url.options.get("ca"),
-            certfile=url.options.get("cert"),
-            keyfile=url.options.get("key"),
         )
 
     def open(self, ttl: float, label: str, report: Callable[[str], None]) -> Reply[ServiceSession]:

@@ -17,7 +17,7 @@ try:
     from kazoo.exceptions import NoNodeError
     from kazoo.protocol.states import EventType, WatchedEvent
 except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'quorate[zookeeper]'") from error
+    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
 
 __all__ = ["Watch", "no_pause"]
 

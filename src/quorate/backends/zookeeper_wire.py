@@ -21,7 +21,7 @@ try:
     from kazoo.handlers.threading import SequentialThreadingHandler
     from kazoo.protocol.serialization import Create
 except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'quorate[zookeeper]'") from error
+    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
 
 __all__ = ["CreateContainer", "Handler"]
 
@@ -96,10 +96,11 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
     This saves two threads and a thread switch for each request, and keeps the order of watch events and answers.
     """
 
-    def __init__(self, servers: int) -> None:
+    def __init__(self, servers: int, context: ssl.SSLContext | None) -> None:
         super().__init__()
         self.callback_queue = self.completion_queue = _DirectQueue()
         self._servers = servers
+        self._context = context
         self.trouble = ""  # why there is no connection, for users
         self.thread = 0  # the identifier of the connection's thread
         self.calls: Final[deque[Callable[[], Any]]] = deque()  # calls to make in that thread
@@ -140,15 +141,19 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
             return counter, counter
         return super().create_socket_pair()
 
-    def create_connection(self, *arguments: Any, **options: Any) -> Any:
-        """Connect to a server, but leave time to try others. kazoo would wait for one as long as a session lives."""
-        options["timeout"] /= 2 * self._servers
+    def create_connection(self, address: tuple[str, int], hostname: str, timeout: float, **_: Any) -> Any:
+        """Connect to a server, but leave time to try others. kazoo would wait for one as long as a session lives.
+
+        kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
+        """
         try:
-            return _Socket(super().create_connection(*arguments, **options))
+            connected = super().create_connection(address, timeout=timeout / (2 * self._servers))
+            if self._context is not None:
+                connected = self._context.wrap_socket(connected, server_hostname=hostname)
         except Exception as error:
-            host, port = options["address"][:2] if "address" in options else arguments[0]
-            self.trouble = f"{host}:{port}: {error}"
+            self.trouble = f"{address[0]}:{address[1]}: {error}"
             raise
+        return _Socket(connected)
 
     def start(self) -> None:
         self._running = True

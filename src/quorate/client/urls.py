@@ -16,7 +16,7 @@ from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX
 
-__all__ = ["DEFAULT_PORT", "VARIABLE", "Target", "parse_cluster", "parse_url"]
+__all__ = ["DEFAULT_PORT", "VARIABLE", "WORDS", "Target", "bare", "parse_cluster", "parse_url", "redact"]
 
 DEFAULT_PORT: Final = 7400
 """The port of an address without a port."""
@@ -66,7 +66,7 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
     if url is None:
         url = (os.environ if environ is None else environ).get(VARIABLE, "")
         source = VARIABLE
-        if not _bare(url):
+        if not bare(url):
             raise ConfigError(
                 f"no cluster given: pass a URL ({FORM}) or set {VARIABLE}. `quorate up` starts a cluster on this "
                 "machine, and commands in the same directory find it; quorate.local() starts a node in this "
@@ -74,17 +74,17 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
             )
     if not isinstance(url, str):
         raise ConfigError(f"invalid URL: expected text such as {FORM}, not {type(url).__name__}")
-    url = _bare(url)
+    url = bare(url)
     if not url.isascii() and any("\ud800" <= character <= "\udfff" for character in url):
-        raise ConfigError(f"invalid {source} {url!r}: not valid UTF-8; write other bytes as %XX")
+        raise ConfigError(f"invalid {source} {redact(url)!r}: not valid UTF-8; write other bytes as %XX")
     if url.startswith("unix:"):
         hosts, _, query = url.partition("?")
-        return _target(hosts.split(","), "", query, f"invalid {source} {url!r}")
+        return _target(hosts.split(","), "", query, f"invalid {source} {redact(url)!r}")
     scheme, separator, rest = re.sub(r"^quorate:(?!//)", "quorate://", url, flags=re.IGNORECASE).partition("://")
     scheme = scheme.lower()
-    where = f"invalid {source} {url!r}"
-    if not separator:
-        raise ConfigError(f"{where}: no scheme; write quorate://{url.strip() or 'host:7400'}")
+    where = f"invalid {source} {redact(url)!r}"
+    if not separator or ":" in scheme:
+        raise ConfigError(f"{where}: no scheme; write quorate://{redact(url) or 'host:7400'}")
     if scheme in OTHER_SERVICES:
         raise ConfigError(f"{where}: this is {OTHER_SERVICES[scheme]}, but a Quorate cluster is needed: {FORM}")
     if scheme != "quorate":
@@ -94,20 +94,40 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
         raise ConfigError(f"{where}: fragments ('#...') are not supported; write %23 if '#' is part of a name")
     rest, _, query = rest.partition("?")
     hosts, _, path = rest.partition("/")
+    no_users = f"{where}: user names are not supported; remove the part before '@' and authenticate with ?secret=FILE"
     if "@" in hosts:
-        raise ConfigError(
-            f"{where}: user names are not supported; remove the part before '@' and authenticate with ?secret=FILE"
-        )
+        raise ConfigError(no_users)
     try:
         return _target(
             [unquote(host) for host in re.split("[,;]", hosts)], unquote(path, errors="strict"), query, where
         )
     except UnicodeDecodeError:
         raise ConfigError(f"{where}: the namespace is not valid UTF-8; encode it as UTF-8 before %XX") from None
+    except ConfigError:
+        if "@" not in url:
+            raise
+    # The first error may quote a part of a password with "/" or "?".
+    raise ConfigError(f"{no_users}, or write %40 if '@' is part of a name")
 
 
-def _bare(url: str) -> str:
+def bare(url: str) -> str:
+    """Remove the spaces, quotation marks and byte order mark around a URL."""
     return url.strip().strip("\"'\ufeff").strip()
+
+
+def redact(url: str) -> str:
+    """Hide everything that may be a credential. The URL need not be valid.
+
+    >>> redact("zk://anna:a/b@c@host/app"), redact("consul://host?token=abc")
+    ('zk://***@host/app', 'consul://host?token=***')
+    """
+    option = re.search(r"(?i)[?&;][\w-]*(pass|pwd|token|auth|user)[\w-]*=", url)
+    end = len(url) if option is None else option.end()
+    scheme = re.match(r"[A-Za-z][\w+.-]*://", url)
+    start = 0 if scheme is None else scheme.end()
+    at = -1 if url.startswith("unix:") else url.rfind("@")
+    shown = url[:end] if at < 0 else f"{url[:start]}***{url[at:end]}"
+    return shown if option is None or at >= end else f"{shown}***"
 
 
 def _target(hosts: list[str], path: str, query: str, where: str) -> Target:
