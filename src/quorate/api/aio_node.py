@@ -3,7 +3,6 @@ free."""
 
 from __future__ import annotations
 
-import asyncio
 from types import TracebackType
 from typing import Any, final
 
@@ -11,6 +10,7 @@ from quorate.api import node as threaded
 from quorate.api.aio_client import Client
 from quorate.api.connect import Connecting
 from quorate.client.flow import seconds
+from quorate.client.runner import in_thread
 from quorate.recipes.context import TaskRunner
 
 __all__ = ["Node", "local"]
@@ -50,16 +50,16 @@ class Node:
 
     async def start(self) -> Node:
         """Open the data, listen and run. A second call does nothing."""
-        await asyncio.get_running_loop().run_in_executor(None, self._node.start)
+        await in_thread(self._node.start)
         return self
 
     async def stop(self) -> None:
         """Stop the node and close its data. A second call does nothing."""
-        await asyncio.get_running_loop().run_in_executor(None, self._node.stop)
+        await in_thread(self._node.stop)
 
     async def reload_secret(self) -> bool:
         """Read the file with the secret again, after it was replaced. Return whether it has changed."""
-        return await asyncio.get_running_loop().run_in_executor(None, self._node.reload_secret)
+        return await in_thread(self._node.reload_secret)
 
     async def __aenter__(self) -> Node:
         return await self.start()

@@ -17,7 +17,7 @@ from quorate.engine._engine import ClientSession, Completions, Cork
 from quorate.engine.shutdown import is_over
 from quorate.errors import ConfigError, ConnectionLost, QuorateError
 
-__all__ = ["AsyncRunner", "rest_if_over_in_loop"]
+__all__ = ["AsyncRunner", "in_thread", "rest_if_over_in_loop"]
 
 T = TypeVar("T")
 
@@ -132,6 +132,22 @@ class AsyncRunner:
                     future.set_exception(ConnectionLost("the client was closed before the answer arrived"))
             self._completions = None
             self._loop = None
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Call a blocking function in another thread, and return its result."""
+    loop = asyncio.get_running_loop()
+
+    def call() -> T:
+        try:
+            return function()
+        finally:
+            # Under gevent this thread is a greenlet and sees the loop as its own. Recent releases of Python 3.13 and
+            # 3.14 then deliver the result without waking the loop, which would sleep forever.
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(lambda: None)
+
+    return await loop.run_in_executor(None, call)
 
 
 async def rest_if_over_in_loop() -> None:

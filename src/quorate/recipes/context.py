@@ -18,7 +18,7 @@ from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
-from quorate.client.runner import AsyncRunner, rest_if_over_in_loop
+from quorate.client.runner import AsyncRunner, in_thread, rest_if_over_in_loop
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 
@@ -166,7 +166,7 @@ class TaskRunner:
     async def call(self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
         """Call a function that blocks, in another thread."""
         call = functools.partial(function, *arguments, **named)
-        return await asyncio.get_running_loop().run_in_executor(None, call)
+        return await in_thread(call)
 
     def close(self) -> None:
         """Release what belongs to the event loop."""
