@@ -22,6 +22,7 @@ import sys
 import tempfile
 import threading
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -183,7 +184,8 @@ class Trouble:
 
 def judge(file: Path) -> tuple[int, int, int]:
     """(rows, different tokens, rows whose token is smaller than one before them)."""
-    rows = [token for (token,) in sqlite3.connect(file).execute("SELECT token FROM ledger ORDER BY number")]
+    with closing(sqlite3.connect(file)) as db:
+        rows = [token for (token,) in db.execute("SELECT token FROM ledger ORDER BY number")]
     greatest = stale = 0
     for token in rows:
         stale += token < greatest
@@ -206,7 +208,7 @@ def main() -> int:
         work(options.writer, options.url, options.lease, Ledger(options.file, check=not options.without_check))
     with tempfile.TemporaryDirectory(prefix="fenced-writer-") as folder:
         file = Path(folder) / "ledger.sqlite"
-        with sqlite3.connect(file) as db:
+        with closing(sqlite3.connect(file)) as db, db:
             db.executescript(TABLES)
             db.execute("INSERT INTO fence VALUES (?, 0)", (LOCK,))
         trouble = Trouble(options, file)

@@ -74,12 +74,16 @@ def test_timers_run_in_order_unless_they_are_cancelled(caplog: pytest.LogCapture
     loop = BackgroundLoop()
     called: list[str] = []
     last = threading.Event()
-    now = time.monotonic()
-    loop.at(now + 0.04, last.set)
-    loop.at(now + 0.03, lambda: called.append("second"))
-    loop.at(now + 0.01, lambda: called.append("first"))
-    loop.at(now + 0.02, lambda: called.append("never")).cancel()
-    loop.at(now + 0.02, lambda: 1 // 0)
+
+    def set_timers() -> None:
+        now = time.monotonic()
+        loop.at(now + 0.04, last.set)
+        loop.at(now + 0.03, lambda: called.append("second"))
+        loop.at(now + 0.01, lambda: called.append("first"))
+        loop.at(now + 0.02, lambda: called.append("never")).cancel()
+        loop.at(now + 0.02, lambda: 1 // 0)
+
+    loop.call(set_timers)  # in the loop, so that no timer runs before all are set
     assert last.wait(20)
     assert called == ["first", "second"]
     assert "a background call of the client failed" in caplog.text

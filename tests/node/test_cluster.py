@@ -287,6 +287,7 @@ import socket
 node = NativeNode("a", 1, {{1: ("a", "unix:{tmp_path}/s")}}, data_dir={str(tmp_path / "d")!r}, segment_bytes=65536)
 node.start()
 node.wait_ready()
+import warnings; warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 child = os.fork()
 if child == 0:
     try:

@@ -1,6 +1,6 @@
 """A network that loses every packet for a while: how soon a cluster and its clients recover afterwards.
 
-A socket filter drops packets before TCP can acknowledge them. It needs no privilege and affects no other sockets.
+A socket filter drops packets before TCP can acknowledge them. It affects no other sockets.
 """
 
 from __future__ import annotations
@@ -51,8 +51,11 @@ def silence() -> Iterator[None]:
         _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.c_void_p))
 
     program = bytes(Program(1, ctypes.addressof(instruction)))
-    for tcp_socket in tcp_sockets():
-        tcp_socket.setsockopt(socket.SOL_SOCKET, ATTACH_FILTER, program)
+    try:
+        for tcp_socket in tcp_sockets():
+            tcp_socket.setsockopt(socket.SOL_SOCKET, ATTACH_FILTER, program)
+    except PermissionError:
+        pytest.skip("this kernel lets only privileged users filter a TCP socket")
     try:
         yield
     finally:

@@ -22,6 +22,7 @@ settings = client.mapping("config/")
 registration = client.services.register("api", "127.0.0.1", 8000)
 client.services.pick("api")
 reading, writing = os.pipe()
+import warnings; warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 child = os.fork()
 if child:
     os.read(reading, 1)
