@@ -214,6 +214,7 @@ cdef cppclass Client:
     cbool has_asked
     uint64_t input_due       # the rest of a frame must arrive by then; 0: no frame has begun
     uint64_t output_due      # some of the output must be taken by then; 0: no output waits
+    uint64_t output_memory   # as counted in Clients.output_memory
     uint64_t welcomed_at
     uint32_t partial_bytes   # of a frame that has begun, as counted in Clients.partial_bytes
     uint8_t[16] nonce        # of its hello
@@ -234,6 +235,7 @@ cdef cppclass Clients:
     uint32_t timers              # how many input_due, output_due and proof_due are set
     uint64_t next_check          # when they are checked; 0: none is set
     uint64_t queued_bytes        # of all clients
+    uint64_t output_memory       # of the buffers that hold them
     uint64_t partial_bytes       # of frames that have begun, of all clients
     uint64_t announced_leader    # the topology that was sent last
     uint64_t announced_term
@@ -340,6 +342,7 @@ cdef cppclass Queries:
     # look at thousands of events each, so reads have a queue of their own.
     deque[Request *] ready
     deque[Request *] ready_watches
+    deque[Request *] postponed               # reads that wait for room in the outputs of clients; one reference each
     uint64_t produced                        # the work of this turn, in bytes of answers
     buffer *status                           # the answer to REQUEST_STATUS in this turn, after the first request
     vector[Waiter *] due                     # used again

@@ -245,6 +245,7 @@ include "peer_connections.pxi"  # their connections: slots, receiving
 include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret
 include "resolver.pxi"          # finding the address of a member
 include "clients.pxi"           # connections of clients
+include "client_output.pxi"     # their answers, and the memory of unread ones
 include "large_writes.pxi"      # a client with large values leaves time for others
 include "rights.pxi"            # what a client may do
 include "topology.pxi"          # what clients are told of leader and members

@@ -6,9 +6,7 @@ system call. When a connection ends, the client is forgotten at once and its ans
 
 Everything that a client can use is limited and counted: connections, unanswered requests, bytes of a frame, time for the rest
 of it, output that it does not read. A client above a limit is first not read from, so that it waits by itself. Only one that
-does not read its answers is disconnected.
-
-The file is long because it follows one thing from top to bottom: a connection, from its hello to its end.
+does not read its answers is disconnected (client_output.pxi).
 """
 
 ctypedef unordered_map[uint64_t, Session*].iterator session_iterator
@@ -22,15 +20,10 @@ cdef enum:
     CLIENT_READS_PER_EVENT = 8                 # of 64 KiB, so that one busy client does not delay the others
     FRAMES_PER_TURN = 4096                     # of one client
     CLIENT_REQUESTS_OF_ALL = 65536             # unanswered requests of all clients, and everything that is pending in the loop
-    CLIENT_OUTPUT_ENOUGH = 1048576             # bytes queued for one client; then it is not read from until it reads some
-    CLIENT_OUTPUT_MAX = 67108864               # then it is closed
-    CLIENT_OUTPUT_OF_ALL = 268435456           # bytes queued for all; then a client with more than enough is closed
-    CLIENT_OUTPUT_RETAINED = 16384             # memory that an empty output keeps
     PARTIAL_BYTES_OF_ALL = 67108864            # of incomplete frames; then the one that is due first is closed
 
 cdef uint64_t CLIENT_FRAME_TIMEOUT_US = 5000000    # for the rest of a frame, plus one for each byte of it
 cdef uint64_t CLIENT_IDLE_US = 2000000             # for a first request, when another client needs the place
-cdef uint64_t CLIENT_OUTPUT_TIMEOUT_US = 5000000
 cdef uint64_t CLIENT_CHECK_US = 500000
 cdef uint64_t REQUEST_TIMEOUT_MAX_US = 3600000000
 
@@ -91,6 +84,7 @@ cdef int close_client(Loop *loop, Client *client) except -1 nogil:
     clients.queued_bytes -= queued_output(client)
     connection.out.swap(nothing)
     connection.sent = 0
+    count_output(client)
     buffer_release(connection.chunk)
     connection.chunk = NULL
     connection.begin = connection.end = 0
@@ -557,139 +551,6 @@ cdef int continue_clients(Loop *loop) except -1 nogil:
     return 0
 
 
-# Answers
-
-
-cdef void queue_client(Client *client) noexcept nogil:
-    """Remember that a client has new output."""
-    if not client.connection.queued:
-        client.clients.unsent.push_back(client.slot)
-        client.connection.queued = True
-
-
-cdef int close_stuck_client(Client *client) noexcept nogil:
-    """Have a client closed at the end of the turn."""
-    client.stuck = client.unwanted = True
-    queue_client(client)
-    return 0
-
-
-cdef uint8_t *reserve_output(Client *client, size_t length) noexcept nogil:
-    """Return room for a frame in the output, which the caller fills at once; NULL if there is no memory."""
-    cdef vector[uint8_t] *out = &client.connection.out
-    cdef size_t start = out.size()
-    if not output_fits(out[0], length):
-        return NULL
-    out.resize(start + length)
-    client.clients.queued_bytes += length
-    queue_client(client)
-    return out.data() + start
-
-
-cdef void client_request_answered(Request *request) noexcept nogil:
-    """Put an answer into the output of the connection, if it is still open."""
-    cdef Client *client = <Client *>request.owner
-    client.unanswered -= 1
-    count_large(client, request.command.length, -1)
-    if not client.closed:
-        queue_answer(client, request)
-    request_release(request)
-    release_client(client)
-
-
-cdef void queue_answer(Client *client, const Request *request) noexcept nogil:
-    """Queue the answer to a request. A client that does not read its answers is closed instead."""
-    cdef Clients *clients = client.clients
-    cdef frame_part[2] parts
-    cdef uint8_t[ANSWER_HEAD] head
-    cdef uint8_t *target
-    cdef bint changes
-    cdef uint32_t length = request.result.length if request.result != NULL else 0
-    if queued_output(client) > CLIENT_OUTPUT_MAX or (
-        queued_output(client) > CLIENT_OUTPUT_ENOUGH and clients.queued_bytes > CLIENT_OUTPUT_OF_ALL
-    ):
-        # Its last frame may be half sent, so nothing else can follow it.
-        close_stuck_client(client)
-        return
-    store_le64(head, request.tag)
-    head[8] = request.outcome
-    store_le64(&head[9], request.index)
-    store_le64(&head[17], request.term)
-    store_le64(&head[25], request.leader)
-    parts[0].bytes = head
-    parts[0].length = ANSWER_HEAD
-    parts[1].bytes = request.result.bytes if length else NULL
-    parts[1].length = length
-    target = reserve_output(client, FRAME_HEADER + ANSWER_HEAD + length)
-    if target == NULL and length:
-        # There is no memory for the result. Only this request fails, in a few bytes.
-        changes = request.kind in (REQUEST_PROPOSE, REQUEST_CHANGE, REQUEST_TRANSFER)
-        head[8] = OUTCOME_CONNECTION_LOST if changes else OUTCOME_OVERLOADED
-        parts[1].length = length = 0
-        target = reserve_output(client, FRAME_HEADER + ANSWER_HEAD)
-    if target == NULL:
-        close_stuck_client(client)
-        return
-    frame_encode(target, KIND_ANSWER, 0, parts, 2)
-    memcpy(target + FRAME_HEADER, head, ANSWER_HEAD)
-    if length:
-        memcpy(target + FRAME_HEADER + ANSWER_HEAD, request.result.bytes, length)
-    clients.counters[CLIENT_ANSWERS] += 1
-
-
-cdef int flush_client(Loop *loop, Client *client, uint64_t now) except -1 nogil:
-    """Write the output of a client, as far as its socket accepts it."""
-    cdef Clients *clients = &loop.clients
-    cdef Connection *connection = &client.connection
-    cdef int64_t count
-    connection.queued = False
-    if client.stuck:
-        return refuse_client(loop, client, CLIENT_STUCK, TURNED_STUCK, b"the client does not read its answers")
-    if queued_output(client):
-        count = output_write(&connection.out, &connection.sent, connection.encryption, connection.fd, CLIENT_OUTPUT_RETAINED)
-        if count < 0:
-            return close_client(loop, client)
-        clients.counters[CLIENT_BYTES_SENT] += count
-        clients.queued_bytes -= count
-        if connection.out.empty():
-            set_timer(clients, &client.output_due, 0, now)
-        elif count or client.output_due == 0:
-            set_timer(clients, &client.output_due, now + CLIENT_OUTPUT_TIMEOUT_US, now)
-    if client.missed_topology and queued_output(client) <= CLIENT_OUTPUT_ENOUGH:
-        client.missed_topology = False
-        encode_topology(loop)
-        queue_topology(client, KIND_NEWS)  # sent in the next turn
-    if (
-        client.paused and client.unanswered - client.waiting <= CLIENT_REQUESTS_MAX // 2
-        and queued_output(client) <= CLIENT_OUTPUT_ENOUGH // 2 and client.large_bytes <= CLIENT_LARGE_ENOUGH // 2
-        and not rests(client, now)
-    ):
-        client.paused = False
-        client.scheduled = True
-        clients.scheduled.push_back(client.slot)
-    return update_interest(loop, client)
-
-
-cdef int flush_clients(Loop *loop, uint64_t now) except -1 nogil:
-    """Write the topology, if it changed, and all answers of this turn."""
-    cdef Clients *clients = &loop.clients
-    cdef vector[uint32_t] ready
-    cdef size_t i
-    if topology_changed(loop):
-        announce_topology(loop)
-    if clients.unsent.empty():
-        return 0
-    ready.swap(clients.unsent)
-    for i in range(ready.size()):
-        # If the slot belongs to another client by now, this does no harm.
-        if clients.slots[ready[i]] != NULL:
-            flush_client(loop, clients.slots[ready[i]], now)
-    if clients.unsent.empty():
-        ready.clear()
-        ready.swap(clients.unsent)  # keep its memory
-    return 0
-
-
 # Timeouts and the end
 
 
@@ -719,7 +580,7 @@ cdef int clients_tick(Loop *loop, uint64_t now) except -1 nogil:
             continue
         if client.input_due and client.input_due <= now:
             refuse_client(loop, client, CLIENT_SLOW, TURNED_MALFORMED, b"the rest of a frame did not arrive in time")
-        elif client.output_due and client.output_due <= now:
+        elif has_stopped_reading(client, now):
             refuse_client(loop, client, CLIENT_STUCK, TURNED_STUCK, b"the client does not read its answers")
         elif client.connection.proof_due and client.connection.proof_due <= now:
             refuse_client(loop, client, CLIENT_REVOKED, TURNED_SECRET, b"the secret was replaced; use the new one")

@@ -15,6 +15,7 @@ cdef enum:
 # Limits.
 cdef enum:
     WAITERS_MAX = 65536
+    POSTPONED_MAX = 8192            # reads that wait for room for their answers; they count as pending
     EVENTS_SCANNED_MAX = 16384      # by one request; then it is answered with how far it came
     EVENTS_PER_ANSWER = 4096        # plus the rest of the revision that exceeds it
     ROW_BYTES_PER_ANSWER = 4194304  # plus the row or revision that exceeds it
@@ -90,7 +91,16 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     else:
         short = read_permit(version, decoded.start, min(decoded.limit, <uint32_t>EVENTS_SCANNED_MAX), out) < 0
     forest_unpin(store.trees, ticket)
-    return refuse_for_memory(loop, request) if short else answer_bytes(loop, request, out)
+    if short:
+        return refuse_for_memory(loop, request)
+    if answer_fits(request, out.length):
+        return answer_bytes(loop, request, out)
+    # Only the buffer that all answers share was used so far. The read is repeated when there is room.
+    loop.queries.produced += out.length
+    if loop.queries.postponed.size() >= POSTPONED_MAX:
+        return refuse_query(loop, request, OUTCOME_OVERLOADED)
+    loop.queries.postponed.push_back(request)
+    return QUERY_HANDLED
 
 
 cdef int append_event(sink *out, const StoreEvent *event, bint last) noexcept nogil:
@@ -107,6 +117,18 @@ cdef int append_event(sink *out, const StoreEvent *event, bint last) noexcept no
     return put_row(out, event.row)
 
 
+cdef bint events_fit(Loop *loop, const Waiter *watch) noexcept nogil:
+    """Return whether there is room for the events of a watch, before its answer is built."""
+    cdef size_t i, length = 0
+    if not outputs_are_full(&loop.clients):
+        return True
+    for i in range(watch.positions.size()):
+        length += item_cost(event_at(loop.store, watch.positions[i]).row)
+        if not answer_fits(watch.request, length):
+            return False
+    return True
+
+
 cdef int answer_watch(Loop *loop, Waiter *watch, bint compacted, uint64_t complete) except -1 nogil:
     """Answer a watch with its events, in whole revisions.
 
@@ -118,6 +140,8 @@ cdef int answer_watch(Loop *loop, Waiter *watch, bint compacted, uint64_t comple
     cdef uint64_t bytes_ = 0, revision = 0
     cdef uint32_t count = 0
     cdef size_t i, count_offset, flag = 0
+    if not events_fit(loop, watch):
+        return refuse_query(loop, watch.request, OUTCOME_OVERLOADED)
     complete = max(complete, watch.after)
     if sink_u8(out, compacted) < 0 or sink_u64(out, complete) < 0 or sink_u64(out, watch_first_available(store)) < 0:
         return refuse_for_memory(loop, watch.request)
@@ -211,7 +235,25 @@ cdef bint defer_query(Loop *loop, Request *request) except -1 nogil:
 
 cdef bint queries_busy(Loop *loop) noexcept nogil:
     """Return whether requests wait for the next turn."""
-    return not loop.queries.ready.empty() or not loop.queries.ready_watches.empty()
+    return not loop.queries.ready.empty() or not loop.queries.ready_watches.empty() or can_resume(loop)
+
+
+cdef inline bint can_resume(Loop *loop) noexcept nogil:
+    """Return whether there is room for the answer to a postponed read."""
+    return not loop.queries.postponed.empty() and not outputs_are_full(&loop.clients)
+
+
+cdef int resume_reads(Loop *loop) except -1 nogil:
+    """Answer postponed reads while there is room, with at most a quarter of the turn."""
+    cdef Request *request
+    while can_resume(loop) and loop.queries.produced < WORK_PER_TURN // 4:
+        request = loop.queries.postponed.front()
+        loop.queries.postponed.pop_front()
+        if request_abandoned(request) or request.expires_at <= clock_microseconds():
+            answer(loop, request, OUTCOME_EXPIRED, 0)
+        else:
+            answer_read(loop, request)
+    return 0
 
 
 cdef int continue_queries(Loop *loop) except -1 nogil:
@@ -220,6 +262,7 @@ cdef int continue_queries(Loop *loop) except -1 nogil:
     queries.produced = 0
     buffer_release(queries.status)
     queries.status = NULL
+    resume_reads(loop)
     continue_queue(loop, &queries.ready, WORK_PER_TURN // 2 if not queries.ready_watches.empty() else WORK_PER_TURN)
     continue_queue(loop, &queries.ready_watches, WORK_PER_TURN)
     return 0
@@ -528,6 +571,7 @@ cdef void stop_queries(Loop *loop) noexcept nogil:
         unpark_waiter(loop, waiter)
         answer(loop, waiter.request, OUTCOME_STOPPED_BEFORE, 0)
         del waiter
+    stop_queue(loop, &loop.queries.postponed)
     stop_queue(loop, &loop.queries.ready)
     stop_queue(loop, &loop.queries.ready_watches)
 
