@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 import os
 import re
+import shutil
 import struct
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -88,6 +90,39 @@ def test_client_without_the_secret_gets_an_error_that_says_what_to_do(
             client.put("a", b"1")
         assert len(re.findall(message, str(denied.value))) == 1  # once for all nodes
         until(lambda: count(node, "connections.no_secret") + count(node, "connections.wrong_secret") > before)
+
+
+CALLS = {
+    "get": lambda client: client.get("a"),
+    "put": lambda client: client.put("a", b"1"),
+    "put_many": lambda client: client.put_many({"a": b"1"}),
+    "session": lambda client: client.session(),
+    "lock": lambda client: client.lock("a").acquire(timeout=3600),
+    "watch": lambda client: client.watch("a", revision=1).next(3600),
+    "wait_ready": lambda client: client.wait_ready(3600),
+    "members": lambda client: client.members(timeout=3600),
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("file", [None, "other.key"])
+def test_client_without_the_secret_does_not_wait_for_its_timeout(
+    cluster: Cluster, folder: Path, file: str | None, call: str
+) -> None:
+    url = f"{url_of(cluster)},127.0.0.1:1"  # one address is down
+    with ThreadPoolExecutor() as pool, quorate.connect(url, secret=file and folder / file, timeout=3600) as client:
+        assert isinstance(pool.submit(CALLS[call], client).exception(60), AccessDenied)
+
+
+def test_denied_client_connects_when_its_file_is_corrected(cluster: Cluster, folder: Path, tmp_path: Path) -> None:
+    key = shutil.copy(folder / "other.key", tmp_path)
+    with quorate.connect(url_of(cluster), secret=key, timeout=60) as client:
+        with pytest.raises(AccessDenied):
+            client.put("denied", b"1")
+        shutil.copy(folder / "cluster.key", key)
+        until(lambda: client._core.backend.native.connected)
+        client.put("allowed", b"1")
+        assert client.get("denied") is None
 
 
 def test_client_with_a_secret_gets_an_error_from_a_node_without_one(folder: Path) -> None:
@@ -297,6 +332,11 @@ def test_secret_that_every_user_can_read_causes_one_warning(
     key, link = tmp_path / "the cluster.key", tmp_path / "link"
     quorate_secret("new", key)
     link.symlink_to(key)  # every user can read any link
+
+    def warnings() -> list[str]:
+        """The cluster of this module may log at any moment that it refused the clients of earlier tests."""
+        return [message for message in caplog.messages if str(tmp_path) in message]
+
     with caplog.at_level(logging.WARNING, "quorate"):
         key.chmod(0o440)
         quorate.connect("quorate://127.0.0.1:1", secret=link).close()
@@ -304,12 +344,11 @@ def test_secret_that_every_user_can_read_causes_one_warning(
         with monkeypatch.context() as patched:
             patched.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
             quorate.connect("quorate://127.0.0.1:1", secret=link).close()
-        assert caplog.messages == []
+        assert warnings() == []
         with quorate.Node("a", listen="127.0.0.1:0", durability="memory", secret=key) as node:
             assert node.reload_secret() is False
         quorate.connect("quorate://127.0.0.1:1", secret=key).close()
-        warnings = [text for name, _, text in caplog.record_tuples if name == "quorate"]  # a busy node warns too
-        assert warnings == [f"every user of this machine can read the secret {key}; run: chmod 600 '{key}'"]
+        assert warnings() == [f"every user of this machine can read the secret {key}; run: chmod 600 '{key}'"]
 
 
 def test_missing_openssl_error_names_the_package(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -247,6 +247,7 @@ cdef cppclass ClientLoop:
     vector[uint32_t] unread            # slots for which TLS has buffered input, which the poller does not report
     uint64_t random
     uint64_t next_attempt_at           # attempts follow one another, at once after a failure
+    cbool secret_refused               # an attempt failed in this turn because of the secret
     uint64_t leaderless_since          # 0: the leader is known and connected
 
     # As nodes reported it.

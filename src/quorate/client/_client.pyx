@@ -53,6 +53,7 @@ include "endpoints.pxi"       # addresses where nodes may be found, and attempts
 include "connections.pxi"     # connections to nodes, from hello to close
 include "inflight.pxi"        # requests from the queue to their answers
 include "revision.pxi"        # does the cluster still have the history that the client has seen?
+include "refusals.pxi"        # requests that no node will take
 include "session_driver.pxi"  # client sessions
 include "loop.pxi"            # the native thread: begin here
 include "native_client.pxi"   # the Python class for a client

@@ -70,6 +70,7 @@ cdef int endpoint_fail(ClientLoop *loop, uint32_t number, uint8_t error, int32_t
     cdef Endpoint *endpoint = &loop.endpoints[number]
     endpoint.last_error.kind = error
     endpoint.last_error.detail = detail
+    loop.secret_refused = loop.secret_refused or is_secret_error(&endpoint.last_error)
     loop.next_attempt_at = now
     loop.topology_changed = True
     if endpoint.next_address < endpoint.addresses.size():

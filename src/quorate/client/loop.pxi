@@ -37,7 +37,8 @@ cdef int loop_turn(ClientLoop *loop) except -1 nogil:
     inflight_send_waiting(loop, now)
     client_sessions_turn(loop, now)
     connections_flush(loop, now)
-    return publish(loop)
+    publish(loop)
+    return end_refused_requests(loop)
 
 
 cdef int process_input(ClientLoop *loop, uint32_t slot, uint64_t now) except -1 nogil:

@@ -23,13 +23,6 @@ cdef bint is_permanent(const EndpointError *error) noexcept nogil:
     return error.kind in (ERROR_PROTOCOL, ERROR_NEWER, ERROR_CLUSTER) or is_secret_error(error)
 
 
-cdef bint is_secret_error(const EndpointError *error) noexcept nogil:
-    """Whether the secret is wrong, or only one side has one."""
-    if error.kind == ERROR_REFUSED:
-        return error.detail == TURNED_SECRET
-    return error.kind == ERROR_LOST and error.detail in (TLS_REFUSED, TLS_PLAIN)
-
-
 cdef str describe_endpoint_error(const EndpointError *error):
     if error.kind == ERROR_LOOKUP:
         return f"host not found: {lookup_text(error.detail).decode(errors='replace')}"
@@ -256,6 +249,9 @@ cdef class NativeClient:
         where = self.endpoint_errors_text() or ", ".join(self.addresses)
         if self.is_denied():
             return AccessDenied(f"access denied by every node that answered: {where}")
+        if self.is_replaced():
+            return kind(f"the cluster was replaced, as by a restore from a backup: {where}; create a new client, or restart "
+                        "this program")
         return kind(f"no node reachable: {where}; start the cluster (`quorate up` starts one on this machine) or correct the "
                     "address")
 
@@ -281,9 +277,17 @@ cdef class NativeClient:
         pthread_mutex_unlock(&self.loop.lock)
         return refused
 
+    cdef bint is_replaced(self):
+        """Whether another cluster has taken the place of the one that the client was connected to."""
+        cdef bint replaced
+        pthread_mutex_lock(&self.loop.lock)
+        replaced = self.loop.published.connected_nodes.empty() and has_replaced_member(&self.loop.published.endpoints)
+        pthread_mutex_unlock(&self.loop.lock)
+        return replaced
+
     def describe(self, uint8_t outcome, uint64_t leader):
         """Return the exception for an outcome."""
-        if outcome == OUTCOME_UNREACHABLE or (outcome == OUTCOME_NO_LEADER and self.is_denied()):
+        if outcome == OUTCOME_UNREACHABLE or (outcome == OUTCOME_NO_LEADER and (self.is_denied() or self.is_replaced())):
             return self.unreachable_error()
         if outcome == OUTCOME_NO_LEADER:
             errors = self.endpoint_errors_text()

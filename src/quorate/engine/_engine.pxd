@@ -554,6 +554,8 @@ cdef bint client_sessions_ready(ClientSessions *sessions) noexcept nogil
 cdef uint64_t client_sessions_deadline(ClientSessions *sessions) noexcept nogil
 cdef int client_sessions_run(ClientSessions *sessions, SessionDriver *driver, uint64_t now) except -1 nogil
 cdef int client_sessions_connected(ClientSessions *sessions, bint connected, uint64_t now) except -1 nogil
+# Answers the callers that wait for a command or for a session to open, as if their time were over.
+cdef int client_sessions_expire(ClientSessions *sessions) except -1 nogil
 # Answers everything. Later requests are answered at once.
 cdef void client_sessions_stopped(ClientSessions *sessions) noexcept nogil
 

@@ -325,6 +325,19 @@ cdef int client_sessions_connected(ClientSessions *sessions, bint connected, uin
     return 0
 
 
+cdef int client_sessions_expire(ClientSessions *sessions) except -1 nogil:
+    cdef ordered_set[SessionPointer].iterator position = sessions.all.begin()
+    cdef NativeSession *session
+    while position != sessions.all.end():
+        session = dereference(position)
+        preincrement(position)
+        if not is_over(session):
+            expire_opening(sessions, session, NEVER)
+            window_expire(sessions, session, NEVER)
+            mark_ready(sessions, session)  # it may be closing
+    return 0
+
+
 # Requests of Python threads
 
 

@@ -225,14 +225,19 @@ cdef uint8_t expired_outcome(ClientSessions *sessions, const NativeSession *sess
     return OUTCOME_EXPIRED if sessions.connected else OUTCOME_NO_LEADER
 
 
+cdef void expire_opening(ClientSessions *sessions, NativeSession *session, uint64_t now) noexcept nogil:
+    """Answer the caller that waits for the session to open, if its time is over."""
+    cdef Request *request = session.open_request
+    if request != NULL and request.expires_at <= now:
+        session.open_request = NULL
+        request_answer(request, expired_outcome(sessions, session), 0, 0, 0, NULL)
+
+
 cdef int client_session_timer(ClientSessions *sessions, NativeSession *session, uint64_t now) except -1 nogil:
     cdef Request *request
     if is_over(session):
         return 0
-    if session.open_request != NULL and session.open_request.expires_at <= now:
-        request = session.open_request
-        session.open_request = NULL
-        request_answer(request, expired_outcome(sessions, session), 0, 0, 0, NULL)
+    expire_opening(sessions, session, now)
     if session.close_request != NULL and session.close_request.expires_at <= now:
         request = session.close_request
         session.close_request = NULL
