@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -21,7 +23,7 @@ PATIENCE = 60.0
 def run(*arguments: object) -> str:
     result = CliRunner().invoke(main, [str(argument) for argument in arguments])
     assert result.exit_code == 0, result.output
-    return result.output
+    return result.stdout
 
 
 def serve(path: Path, key: str, *, above: int) -> int:
@@ -46,7 +48,7 @@ def test_node_runs_from_a_restored_backup_and_from_a_recovered_directory(tmp_pat
     )
     # On a slow disk the node may lose the leadership, and then the first entry of the next term follows the write.
     assert last <= restored["from_index"] < continued
-    assert restored["index"] == restored["from_index"] + INDEX_GAP
+    assert restored["from_index"] + INDEX_GAP < restored["index"] < 2**53
     serve(tmp_path / "new", "third", above=continued + INDEX_GAP // 2)
     run("recover", "--force-new-cluster", "--yes", tmp_path / "old" / "a")
     serve(tmp_path / "old", "third", above=continued + INDEX_GAP)
@@ -94,3 +96,75 @@ def test_cluster_of_three_starts_from_a_backup(tmp_path: Path, by_name: bool) ->
             assert row is not None
             assert row.value == b"value"
         assert {member.name: member.address for member in nodes[0].client().members(timeout=PATIENCE)} == members
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("backup")
+    serve(folder, "first", above=0)
+    run("snapshot", "save", folder / "a", folder / "backup")
+    return folder / "backup"
+
+
+def test_revisions_grow_with_each_restore_of_any_backup(backup: Path, tmp_path: Path) -> None:
+    newer = tmp_path / "newer"
+    revision = 0
+    for number, file in enumerate([backup, backup, newer, newer, backup]):
+        folder = tmp_path / str(number)
+        run("snapshot", "restore", file, folder / "a", "--name", "a")
+        revision = serve(folder, "key", above=revision)
+        if number == 0:
+            run("snapshot", "save", folder / "a", newer)
+
+
+def test_members_form_one_cluster_only_with_the_same_time(backup: Path, tmp_path: Path) -> None:
+    def restore(name: str, seconds: int) -> dict:
+        options = "--name", name, "--members", "a,b,c", "--time", seconds, "--json"
+        return json.loads(run("snapshot", "restore", backup, tmp_path / name, *options))
+
+    now = int(time.time())
+    a, b, c = restore("a", now), restore("b", now), restore("c", now + 1)
+    assert a["cluster"] == b["cluster"] != c["cluster"]
+    assert a["index"] == b["index"] == c["index"] - 1_000_000
+
+
+@pytest.mark.parametrize("seconds", ["20270102", "1700000000", "1800000000000", "nan"])
+def test_time_of_another_day_is_refused(backup: Path, tmp_path: Path, seconds: str) -> None:
+    result = CliRunner().invoke(
+        main, ["snapshot", "restore", str(backup), str(tmp_path), "--name=a", "--time", seconds]
+    )
+    assert result.exit_code == 2
+    assert "date +%s" in result.output
+
+
+def test_clock_behind_the_backup_causes_a_warning(
+    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.storage.offline.time", SimpleNamespace(time=lambda: 1e-6))
+    result = CliRunner().invoke(main, ["snapshot", "restore", str(backup), str(tmp_path), "--name=a", "--json"])
+    assert json.loads(result.stdout)["index"] > INDEX_GAP
+    assert "Check the clock" in result.stderr
+
+
+@pytest.mark.parametrize("keeps_id", [False, True])
+def test_watch_from_before_a_restore_raises_compacted(backup: Path, tmp_path: Path, keeps_id: bool) -> None:
+    address = f"unix:{tmp_path}/a.sock"
+
+    def restored(folder: str) -> quorate.Node:
+        cluster = ["--cluster", "5f" * 16] if keeps_id else []
+        run("snapshot", "restore", backup, tmp_path / folder, "--name", "a", *cluster)
+        return quorate.Node("a", data_dir=tmp_path / folder, members={"a": address})
+
+    with quorate.connect(address, timeout=PATIENCE) as client:
+        with restored("once"):
+            watch = client.watch("key")
+        with restored("twice"), quorate.connect(address, timeout=PATIENCE) as new_client:
+            for _ in range(10):
+                new_client.put("key", b"value")
+            with pytest.raises(quorate.Compacted):
+                watch.next(PATIENCE)
+            with pytest.raises(quorate.Compacted):
+                new_client.watch("key", revision=watch.revision).next(PATIENCE)
+            if not keeps_id:
+                with pytest.raises(quorate.NoQuorum, match=r"the cluster was replaced.*create a new client"):
+                    client.get("key", timeout=0.1)

@@ -17,7 +17,7 @@ from quorate.cli import main
 from quorate.raft.types import Configuration
 from quorate.storage import DataDirectory, Storage
 from quorate.storage._storage import open_reader
-from quorate.storage.offline import INDEX_GAP, check_directory, recover, restore_snapshot, save_snapshot
+from quorate.storage.offline import INDEX_GAP, check_directory, clock_index, recover, restore_snapshot, save_snapshot
 from quorate.store import Store, commands
 
 
@@ -406,12 +406,13 @@ def test_recover_command(tmp_path: Path) -> None:
     store_directory(path)
     assert run("recover", path).exit_code == 2
     assert CliRunner().invoke(main, ["recover", str(path), "--force-new-cluster"], input="n\n").exit_code == 1
+    before = clock_index()
     done = run("recover", path, "--force-new-cluster", "--yes")
     assert done.exit_code == 0, done.output
     assert "Writes that only the lost members had received are lost." in done.output
     assert "The last 2 entries were not known to be committed. They are kept" in done.output
     store, configuration = read_store(path)
-    assert store.applied_index == 9 + INDEX_GAP
+    assert before <= store.applied_index <= clock_index()
     assert [store.reader.get(f"k{i}").value for i in range(1, 9)] == [b"v%d" % i for i in range(1, 9)]
     with DataDirectory(path) as directory:
         identity = directory.identity
@@ -419,7 +420,7 @@ def test_recover_command(tmp_path: Path) -> None:
     assert dict(configuration.incarnations) == {1: identity.incarnation}
     assert run("check", path).exit_code == 0
     again = json.loads(run("recover", path, "--force-new-cluster", "--json").output)
-    assert again["index"] == 9 + 2 * INDEX_GAP
+    assert store.applied_index < again["index"] <= clock_index()
 
 
 def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -430,7 +431,8 @@ def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert "8 to 9" in saved.output
     first = run("snapshot", "restore", tmp_path / "backup", tmp_path / "n1", "--node", 1, "--members", "1,2", "--json")
     assert first.exit_code == 0, first.output
-    cluster = json.loads(first.output)["cluster"]
+    assert "Warning: without --time" in first.stderr
+    cluster = json.loads(first.stdout)["cluster"]
     second = run(
         "snapshot",
         "restore",

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+import click
+
 from quorate.raft import COMMAND
 from quorate.raft.types import Configuration
+from quorate.storage.offline import NewCluster
 from quorate.store import Store
 
-__all__ = ["first_configuration", "fold"]
+__all__ = ["first_configuration", "fold", "warn_of_fixed_gap"]
 
 
 def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
@@ -47,4 +50,21 @@ def first_configuration(
 
     return encode_configuration(
         Configuration(index=index, incoming=tuple(sorted(members)), incarnations=tuple(sorted(incarnations)))
+    )
+
+
+def warn_of_fixed_gap(cluster: NewCluster, base: int) -> None:
+    """Warn if a new cluster does not continue at ``base``, the index of the clock (0: none was given)."""
+    if cluster.index == base:
+        return
+    if base:
+        cause = "the revisions of this data are ahead of the clock, so the new ones"
+        advice = "Check the clock of this machine"
+    else:
+        cause = "without --time, revisions"
+        advice = "Run `date +%s` once, and restore each member with that number as --time"
+    click.echo(
+        f"Warning: {cause} continue a fixed distance above the old ones. If this cluster was restored before, lock "
+        f"tokens may go back. {advice}.",
+        err=True,
     )

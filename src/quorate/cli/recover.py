@@ -8,6 +8,7 @@ import click
 
 from quorate.cli._output import console, print_json
 from quorate.storage.directory import Identity
+from quorate.storage.offline import clock_index
 from quorate.storage.offline import recover as recover_directory
 
 __all__ = ["recover"]
@@ -27,7 +28,7 @@ def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
     Everything that this member received is kept. What only the lost members had received is gone. The cluster gets a
     new id, and revisions and lock tokens continue far above the old ones. The old directory is kept under another name.
     """
-    from quorate.cli._offline import first_configuration, fold
+    from quorate.cli._offline import first_configuration, fold, warn_of_fixed_gap
 
     if not force:
         raise click.UsageError("this abandons the old cluster; read --help, then add --force-new-cluster")
@@ -41,7 +42,10 @@ def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
     def alone(identity: Identity) -> bytes:
         return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])
 
-    made = recover_directory(directory, configuration=alone, fold=fold)
+    base = clock_index()
+    made = recover_directory(directory, configuration=alone, fold=fold, base=base)
+    if made.old_index >= base:
+        warn_of_fixed_gap(made, base)
     unsure = made.old_index - made.old_commit
     if as_json:
         print_json(

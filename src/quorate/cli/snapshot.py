@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import hashlib
+import time
 from pathlib import Path
+from typing import Final
 
 import click
 
 from quorate.cli._output import console, print_json
 from quorate.cli._words import words
-from quorate.storage.offline import restore_snapshot, save_snapshot
+from quorate.storage._storage import open_reader
+from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
 
 __all__ = ["snapshot"]
+
+TIME_BEHIND_SECONDS: Final = 86_400
+"""An older --time was probably copied from an earlier restore."""
+TIME_AHEAD_SECONDS: Final = 300
+"""The clocks of two members may differ by this much."""
 
 
 @click.group()
@@ -51,23 +60,37 @@ def save(directory: Path, file: Path, as_json: bool) -> None:
     "--members", metavar="NAMES", help="All members of the new cluster, by name or by id.  [default: this node alone]"
 )
 @click.option(
+    "--time",
+    "seconds",
+    type=float,
+    metavar="SECONDS",
+    help="Time of this restore, from `date +%s`; the same for each member.  [default: now, for a single member]",
+)
+@click.option(
     "--cluster",
     metavar="HEX",
-    help="Id of the new cluster, 32 hexadecimal digits; the same for each node.  [default: random]",
+    help="Id of the new cluster, 32 hexadecimal digits; the same for each node.  [default: a new one]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
 def restore(
-    file: Path, directory: Path, name: str, node: int | None, members: str | None, cluster: str | None, as_json: bool
+    file: Path,
+    directory: Path,
+    name: str,
+    node: int | None,
+    members: str | None,
+    seconds: float | None,
+    cluster: str | None,
+    as_json: bool,
 ) -> None:
     """Make the data DIRECTORY of a new cluster's node from a snapshot FILE.
 
     \b
-      quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c
+      quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c --time SECONDS
 
-    Run this for each member with the same FILE, --members and --cluster. Stop the old cluster first. Revisions and lock
-    tokens continue far above those in the file.
+    Run this for each member with the same FILE, --members and --time. Stop the old cluster first. Revisions and lock
+    tokens continue above those of the old cluster, and of every earlier restore.
     """
-    from quorate.cli._offline import first_configuration, fold
+    from quorate.cli._offline import first_configuration, fold, warn_of_fixed_gap
 
     node, voters = numbered(name, node, words(members or ""))
     try:
@@ -76,15 +99,21 @@ def restore(
         raise click.UsageError(
             f"invalid --cluster {cluster!r}: expected the 32 hexadecimal digits that the first restore printed"
         ) from None
+    configuration = first_configuration(voters.values())
+    base = _base(seconds, is_alone=len(voters) == 1)
+    if which is None and seconds is not None and file.is_file():
+        which = _cluster_id(file, base, configuration)
     made = restore_snapshot(
         file,
         directory,
         node=node,
         name=name,
         cluster=which,
-        configuration=first_configuration(voters.values()),
+        configuration=configuration,
         fold=fold,
+        base=base,
     )
+    warn_of_fixed_gap(made, base)
     if as_json:
         print_json(
             {
@@ -102,10 +131,29 @@ def restore(
     out.print(f"cluster:  {made.identity.cluster.hex()}")
     others = [each for each, id in voters.items() if id != node]
     if others:
-        out.print(
-            f"Restore {', '.join(others)} from the same file with --cluster {made.identity.cluster.hex()}, then "
-            "start all of them."
+        options = [] if seconds is None else [f"--time {seconds}".removesuffix(".0")]
+        if cluster or seconds is None:
+            options.append(f"--cluster {made.identity.cluster.hex()}")
+        out.print(f"Restore {', '.join(others)} from the same file with {' '.join(options)}, then start all of them.")
+
+
+def _base(seconds: float | None, *, is_alone: bool) -> int:
+    """Return the index after which the new cluster continues, or 0 if its members have no time in common."""
+    if seconds is None:
+        return clock_index() if is_alone else 0
+    if not -TIME_BEHIND_SECONDS <= seconds - time.time() <= TIME_AHEAD_SECONDS:
+        raise click.UsageError(
+            f"invalid --time {seconds:.0f}: expected a time of the last 24 hours, and this machine's clock shows "
+            f"{time.time():.0f}; run `date +%s` once for each restore, and pass that number to all members"
         )
+    return clock_index(seconds)
+
+
+def _cluster_id(file: Path, base: int, configuration: bytes) -> bytes:
+    """Derive the id from everything that the members must share, so that they refuse a member that differs."""
+    with open_reader(str(file.absolute())) as reader:
+        shared = f"{reader.meta.cluster.hex()} {reader.meta.term} {reader.meta.index} {base} "
+    return hashlib.blake2b(shared.encode() + configuration, digest_size=16).digest()
 
 
 def numbered(name: str, node: int | None, members: list[str]) -> tuple[int, dict[str, int]]:

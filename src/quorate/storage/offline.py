@@ -12,6 +12,7 @@ import os
 import secrets
 import shutil
 import stat
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,13 +31,14 @@ __all__ = [
     "Fold",
     "NewCluster",
     "check_directory",
+    "clock_index",
     "recover",
     "restore_snapshot",
     "save_snapshot",
 ]
 
 INDEX_GAP: Final = 1 << 42
-"""Distance between the last known index of the old cluster and the first of the new one.
+"""Distance between the last known index of the old cluster and the first of the new one, without a clock.
 
 Tokens and revisions are log indexes, so no new index may equal one that the old cluster used after the backup. The gap
 is enough for more than a year of 100,000 entries a second. Two thousand gaps fit below 2**53, up to which every JSON
@@ -298,6 +300,20 @@ def _fold_committed(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshot
     return folded
 
 
+def clock_index(seconds: float | None = None) -> int:
+    """Return the index after which a cluster continues that is restored now, or at a Unix time: its microseconds.
+
+    A backup does not know of clusters that were restored from it before, so only the clock can order them. A cluster
+    stays below the clock while it averages less than a million entries a second. The result is below 2**53 until 2255.
+    """
+    return int((time.time() if seconds is None else seconds) * 1_000_000)
+
+
+def _new_index(last_index: int, base: int, gap: int) -> int:
+    """Return ``base``, unless it is not above the old data, as with a clock that was never set."""
+    return base if base > last_index else last_index + gap
+
+
 @dataclass(frozen=True)
 class NewCluster:
     """The result of :func:`restore_snapshot` and :func:`recover`: the data directory of a new cluster."""
@@ -345,6 +361,7 @@ def restore_snapshot(
     cluster: bytes | None = None,
     configuration: bytes,
     fold: Fold,
+    base: int = 0,
     gap: int = INDEX_GAP,
     segment_bytes: int | None = None,
 ) -> NewCluster:
@@ -353,6 +370,9 @@ def restore_snapshot(
     Restore each member of the new cluster from the same file, with the same ``cluster`` (16 bytes; None: random) and
     ``configuration``. Raises StorageError if the file is damaged, InvalidArgument if the directory is not empty. The
     ``lost+found`` of a volume does not count.
+
+    The new cluster continues after ``base``, the same :func:`clock_index` for each member. If that is not above the
+    index of the file, it continues ``gap`` entries above, which repeats tokens if the file is restored twice.
     """
     goal = Path(os.path.abspath(path))
     if not os.path.isfile(file):
@@ -363,7 +383,7 @@ def restore_snapshot(
         reader.prove()
         meta: SnapshotMeta = reader.meta
         identity = Identity.new(cluster=cluster or secrets.token_bytes(16), node=node, name=name)
-        term, index = meta.term + 1, meta.index + gap
+        term, index = meta.term + 1, _new_index(meta.index, base, gap)
         try:
             _begin(
                 goal,
@@ -434,7 +454,7 @@ def _exchange_content(volume: Path, fresh: Path, kept: Path) -> None:
     (kept / "LOCK").touch()
 
 
-def _finish_recovery(old: Path, fresh: Path, gap: int) -> NewCluster:
+def _finish_recovery(old: Path, fresh: Path) -> NewCluster:
     """Continue after a crash between the two renames: only the old directory has its new name."""
     with Storage(fresh, create=False) as storage:
         kept = _kept(old, storage.identity)
@@ -444,10 +464,10 @@ def _finish_recovery(old: Path, fresh: Path, gap: int) -> NewCluster:
         )
     os.rename(fresh, old)
     sync_directory(str(old.parent))
-    return _recovered(old, kept, gap)
+    return _recovered(old, kept)
 
 
-def _finish_in_volume(volume: Path, fresh: Path, gap: int) -> NewCluster | None:
+def _finish_in_volume(volume: Path, fresh: Path) -> NewCluster | None:
     """Finish an interrupted recovery of a mount point if its content was being moved; otherwise remove its remains."""
     if unmoved := Identity.of(fresh):
         shutil.rmtree(_kept_in_volume(volume, unmoved), ignore_errors=True)  # at most a copy of IDENTITY
@@ -458,21 +478,20 @@ def _finish_in_volume(volume: Path, fresh: Path, gap: int) -> NewCluster | None:
         return None
     with DataDirectory(volume, create=False):
         _exchange_content(volume, fresh, kept)
-    return _recovered(volume, kept, gap)
+    return _recovered(volume, kept)
 
 
 def _kept_in_volume(volume: Path, identity: Identity) -> Path:
     return volume / f"before-{identity.incarnation:016x}"
 
 
-def _recovered(path: Path, kept: Path, gap: int) -> NewCluster:
+def _recovered(path: Path, kept: Path) -> NewCluster:
     """Return the result of an earlier call, from the new directory and the old one."""
     with Storage(path, create=False) as storage:
         identity, restart = storage.identity, storage.restart
     with DataDirectory(kept, create=False) as directory:
         log = replay(directory.log_path)
-    index = restart.last[1]
-    return NewCluster(identity, restart.hard_state[0], index, index - gap, log.hard_state[2], str(kept))
+    return NewCluster(identity, restart.hard_state[0], restart.last[1], log.last[1], log.hard_state[2], str(kept))
 
 
 def recover(
@@ -480,13 +499,14 @@ def recover(
     *,
     configuration: Callable[[Identity], bytes],
     fold: Fold,
+    base: int = 0,
     gap: int = INDEX_GAP,
 ) -> NewCluster:
     """Create a new cluster with one member from the data directory of an old one, whose majority is lost.
 
     All entries of the log count as committed. Entries that only other members have are lost. The old directory is kept
     under another name; that of a mount point inside of it. Raises ConfigError if a process has the directory open,
-    StorageError if it is damaged.
+    StorageError if it is damaged. ``base`` and ``gap`` are those of :func:`restore_snapshot`.
 
     If the system can exchange two names in one step, ``path`` is a complete directory at every moment. Otherwise a
     crash may come between two renames. Then call this function again.
@@ -494,10 +514,10 @@ def recover(
     old = Path(os.path.realpath(path))  # keep a symbolic link to the directory
     is_volume = os.path.ismount(old)
     fresh = old / ".recovering" if is_volume else old.with_name(f"{old.name}.recovering")
-    if is_volume and fresh.exists() and (finished := _finish_in_volume(old, fresh, gap)):
+    if is_volume and fresh.exists() and (finished := _finish_in_volume(old, fresh)):
         return finished
     if not old.exists() and (fresh / "IDENTITY").exists():
-        return _finish_recovery(old, fresh, gap)
+        return _finish_recovery(old, fresh)
     with Storage(old, create=False) as storage:
         old_identity = storage.identity
         restart = storage.restart
@@ -505,7 +525,7 @@ def recover(
         entries = [entry for entry in storage.entries() if entry[0] > from_index]
         last_index = max(restart.last[1], from_index)
         term = max(restart.hard_state[0], restart.last[0]) + 1
-        index = last_index + gap
+        index = _new_index(last_index, base, gap)
         identity = Identity.new(node=old_identity.node, name=old_identity.name)
         _put_aside(old, fresh)
         _begin(
