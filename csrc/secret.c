@@ -5,9 +5,10 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <strings.h>
 #include <unistd.h>
 
-static int is_space(char c) { return c == ' ' || c == '\t' || c == '\r'; }
+static int is_space(char c) { return c == ' ' || c == '\t'; }
 
 static int hex_value(char digit) {
     if (digit >= '0' && digit <= '9') return digit - '0';
@@ -31,14 +32,36 @@ static int starts(const char *line, size_t length, const char *word) {
     return length > size && memcmp(line, word, size) == 0;
 }
 
-static const char *parse_line(secret_file *file, const char *line, size_t length) {
-    if (starts(line, length, "refuse ")) {
-        while (is_space(line[7])) line++, length--;
+static int is_alphanumeric(char c) { return (c >= '0' && c <= '9') || ((c | 32) >= 'a' && (c | 32) <= 'z'); }
+
+static int is_in_name(char c) { return is_alphanumeric(c) || c == '.' || c == '_' || c == '-'; }
+
+static int is_separator(char c) { return is_space(c) || c == ',' || c == ';'; }
+
+/* Parse the names after `refuse`. Text that cannot be the name of a grant is an error, because it would revoke nothing. */
+static const char *parse_refused(secret_file *file, const char *at, const char *end) {
+    static const char invalid[] = "expected `refuse NAME, NAME  # comment`, where each NAME is that of a grant: "
+                                  "1 to 64 letters, digits, '.', '_' or '-'";
+    uint32_t before = file->refused;
+    for (;;) {
+        while (at < end && is_separator(*at)) at++;
+        if (at == end) return file->refused > before ? NULL : invalid;
+        const char *quote = *at == '"' || *at == '\'' ? at++ : NULL;
+        const char *name = at;
+        while (at < end && is_in_name(*at)) at++;
+        uint32_t length = (uint32_t)(at - name);
+        if (length == 0 || length > SECRET_NAME_MAX || !is_alphanumeric(*name)) return invalid;
+        if (quote && (at == end || *at++ != *quote)) return invalid;
+        if (at < end && !is_separator(*at)) return invalid;
         if (file->refused == SECRET_REFUSED_MAX) return "it refuses more than 1,024 grants; replace the secret instead";
-        file->refuse[file->refused].at = (uint32_t)(line + 7 - file->text);
-        file->refuse[file->refused++].length = (uint32_t)(length - 7);
-        return NULL;
+        file->refuse[file->refused].at = (uint32_t)(name - file->text);
+        file->refuse[file->refused++].length = length;
     }
+}
+
+static const char *parse_line(secret_file *file, const char *line, size_t length) {
+    if (length > 6 && strncasecmp(line, "refuse", 6) == 0 && (is_space(line[6]) || line[6] == ':'))
+        return parse_refused(file, line + 7, line + length);
     if (!starts(line, length, "quorate1 ")) return "it is neither a secret (quorate1 …) nor `refuse NAME`";
     if (file->lines == SECRET_KEYS_MAX) return "there are more than 8 keys; remove old ones";
     secret_line *out = &file->line[file->lines];
@@ -60,14 +83,20 @@ const char *secret_parse(secret_file *file, uint32_t *line_number) {
     file->lines = file->refused = 0;
     *line_number = 0;
     if (file->length >= 3 && memcmp(line, "\xEF\xBB\xBF", 3) == 0) line += 3;
+    if (file->length >= 2 && (memcmp(file->text, "\xFF\xFE", 2) == 0 || memcmp(file->text, "\xFE\xFF", 2) == 0))
+        return "it is encoded as UTF-16; save it as UTF-8";
     while (line < end) {
-        const char *stop = (const char *)memchr(line, '\n', (size_t)(end - line));
-        const char *next = stop ? stop + 1 : end;
-        if (!stop) stop = end;
+        const char *stop = line;
+        while (stop < end && *stop != '\n' && *stop != '\r') stop++;
+        const char *next = stop;
+        if (next < end && *next == '\r') next++;
+        if (next < end && *next == '\n') next++;
+        const char *comment = (const char *)memchr(line, '#', (size_t)(stop - line));
+        if (comment) stop = comment;
         ++*line_number;
         while (line < stop && is_space(*line)) line++;
         while (line < stop && is_space(stop[-1])) stop--;
-        const char *wrong = line == stop || *line == '#' ? NULL : parse_line(file, line, (size_t)(stop - line));
+        const char *wrong = line == stop ? NULL : parse_line(file, line, (size_t)(stop - line));
         if (wrong) return wrong;
         line = next;
     }

@@ -2,10 +2,10 @@
  *
  *      quorate1 cluster KEY                       one line, or several while the secret is being replaced
  *      quorate1 KEYID client NAME RIGHTS... KEY   a grant: its identity (identity.h), and the key that belongs to it
- *      refuse NAME                                in the cluster's file only: connections with this grant are refused
+ *      refuse NAME, NAME...                       in the cluster's file only: connections with these grants are refused
  *
- * KEY has 64 hexadecimal digits. Empty lines, lines that begin with '#', spaces around words and a byte order mark are
- * ignored. tls.h derives keys from the secret; this file does no cryptography. */
+ * KEY has 64 hexadecimal digits. Empty lines, comments from '#' on, spaces around words, quotes around a NAME and a byte
+ * order mark are ignored. tls.h derives keys from the secret; this file does no cryptography. */
 #ifndef QUORATE_SECRET_H
 #define QUORATE_SECRET_H
 

@@ -27,7 +27,12 @@ int main(void) {
            !secret_refuses(&file, "older", 5));
     assert(parse("quorate1 0123abcd client a r=x " KEY "\n") == NULL && file.line[0].identity_length == 30);
     assert(memcmp(file.line[0].identity, "quorate1 0123abcd client a r=x", 30) == 0);
+    assert(parse("quorate1 cluster " KEY " # new\rRefuse\t\"a\", 'b' c # d") == NULL && file.refused == 3);
+    assert(secret_refuses(&file, "a", 1) && secret_refuses(&file, "b", 1) && secret_refuses(&file, "c", 1));
     const char *wrong[] = {"",
+                           "quorate1 cluster " KEY "\nrefuse \"",
+                           "quorate1 cluster " KEY "\nrefuse \"a",
+                           "quorate1 cluster " KEY "\nrefuse ,",
                            "\n",
                            "hello",
                            "quorate1 cluster",

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from cli.running import Command
 from quorate.cli import main
 
 
@@ -78,3 +79,62 @@ def test_mistakes_say_what_to_do(arguments: list[str], message: str) -> None:
     secret("grant", "shop", "--secret", "cluster.key", "--operator", "-o", "shop.key")
     assert message in " ".join(secret(*arguments, code=2).split())
     assert not Path("x").exists()
+
+
+def append(text: str, file: str = "cluster.key") -> None:
+    Path(file).write_bytes(Path(file).read_bytes() + text.encode())
+
+
+@pytest.mark.parametrize(
+    ("line", "names"),
+    [
+        ("refuse billing  # leaked", ["billing"]),
+        ("refuse billing#leaked", ["billing"]),
+        ("refuse billing, reports", ["billing", "reports"]),
+        ("refuse billing reports;", ["billing", "reports"]),
+        ('refuse "billing"', ["billing"]),
+        ("Refuse:\t'billing'\r\n", ["billing"]),
+        ("# leaked\rrefuse billing\r", ["billing"]),
+    ],
+)
+def test_refuse_line_is_read_as_meant(line: str, names: list[str]) -> None:
+    secret("new", "cluster.key")
+    append(line)
+    assert secret("show", "cluster.key").splitlines()[1:] == [f"revoked: grants of {name}" for name in names]
+
+
+@pytest.mark.parametrize(
+    "names", ["", "# billing", "billing/", "bill*", '"billing', "“billing”", "billing (leaked)", "a // b", "a" * 65]
+)
+def test_refuse_line_that_names_no_grant_is_an_error(names: str) -> None:
+    secret("new", "cluster.key")
+    append(f"refuse {names}\n")
+    output = " ".join(secret("show", "cluster.key", code=2).split())
+    assert "line 2" in output
+    assert "`refuse NAME" in output
+
+
+def test_refuse_line_in_a_grant_is_reported() -> None:
+    secret("new", "cluster.key")
+    secret("grant", "shop", "--secret", "cluster.key", "--operator", "-o", "shop.key")
+    append("refuse shop\n", "shop.key")
+    assert "not revoked: shop" in secret("show", "shop.key")
+
+
+def test_second_secret_is_not_appended_to_an_unfinished_line() -> None:
+    secret("new", "cluster.key")
+    append("# no line end")
+    secret("new", "cluster.key", "--add")
+    assert len(secret("show", "cluster.key").splitlines()) == 2
+
+
+def test_running_node_logs_an_error_for_an_invalid_line(tmp_path: Path) -> None:
+    secret("new", "cluster.key")
+    settings = "--name a --listen unix:a --durability memory --secret cluster.key"
+    with Command("serve", *settings.split(), cwd=tmp_path) as node:
+        node.line("started")
+        with open("cluster.key", "a") as file:
+            file.write("refuse billing/\n")
+        line = node.line("line 2")
+        assert " ERROR " in line
+        assert "no new `refuse` line is in force" in line

@@ -192,8 +192,8 @@ def test_client_with_a_revoked_grant_is_disconnected_and_refused(tmp_path: Path)
     quorate_secret("grant", "old", "--secret", key, "--write", "a/", "-o", grant)
     with Cluster(1, secret=key) as one, quorate.connect(f"quorate://{one.leader().address}", secret=grant) as client:
         client.put("a/1", b"1")
-        key.write_text(key.read_text() + "refuse old\n")
-        one.leader().reload_secret()
+        key.write_text(key.read_text() + 'refuse older, "old"  # leaked\n')
+        assert one.leader().reload_secret()
 
         def put() -> None:
             with contextlib.suppress(RequestTimeout):  # the client was not refused yet

@@ -60,7 +60,8 @@ def new(file: Path, add: bool) -> None:
     if add and not Secret(file).is_cluster:
         raise ConfigError(f"{file} contains a grant; --add works only on the secret of a cluster")
     instead = "choose another name, or replace the secret of a running cluster, which begins with --add"
-    write_secret(file, f"quorate1 cluster {secrets.token_hex(32)}", add=add, instead=instead)
+    line_end = "\n" if add and not file.read_bytes().endswith(b"\n") else ""
+    write_secret(file, f"{line_end}quorate1 cluster {secrets.token_hex(32)}", add=add, instead=instead)
     click.echo(f"{'added a secret to' if add else 'wrote'} {file}: {Secret(file).lines[-1][0]}")
 
 
@@ -148,4 +149,7 @@ def show(file: Path, as_json: bool) -> None:
     for id, identity in shown.lines:
         click.echo(f"{id}  {rights_in_words(identity)}")
     for name in shown.refused:
-        click.echo(visible(f"revoked: grants of {name}"))
+        if shown.is_cluster:
+            click.echo(visible(f"revoked: grants of {name}"))
+        else:
+            click.echo(visible(f"not revoked: {name}; move `refuse {name}` to the cluster's secret on each node"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 import os
 import resource
 import sys
@@ -44,6 +45,8 @@ DESCRIPTORS_SPARE: Final = 1024
 """Descriptors for all but clients: members, the log, snapshots."""
 LEADERLESS_SECONDS: Final = 5.0
 """So long without a leader is worth a warning."""
+REMINDER_SECONDS: Final = 60.0
+"""How often the error about an invalid secret file is repeated."""
 
 FILE_SETTINGS: Final = {
     "name": str,
@@ -150,7 +153,7 @@ def serve(
             # Before the node starts: reading much data may take longer than an orchestrator waits for a sign of life.
             parts.enter_context(_health(http, node, started))
             if not metrics_available():
-                log.warning("/metrics needs prometheus-client: pip install 'quorate[metrics]'")
+                log.warning("/metrics needs prometheus-client: pip install prometheus-client")
         with explained(data_dir):
             parts.enter_context(node)
         started.set()
@@ -279,6 +282,7 @@ class Watch:
         self.node = node
         self.secret = secret
         self.secret_seen = self.secret_state()
+        self.secret_reminder_at = math.inf
         self.log = log
         self.notifier = notifier
         self.leadership: tuple[Any, ...] = ()
@@ -349,14 +353,16 @@ class Watch:
     def look_at_secret(self) -> None:
         """Read a changed secret again. A file that is gone, or not finished, changes nothing."""
         seen = self.secret_state()
-        if seen is None or seen == self.secret_seen:
+        if seen is None or (seen == self.secret_seen and time.monotonic() < self.secret_reminder_at):
             return
-        self.secret_seen = seen
+        self.secret_seen, self.secret_reminder_at = seen, math.inf
         try:
             if self.node.reload_secret():
                 self.say(logging.INFO, "secret reloaded")
         except ConfigError as error:
-            self.say(logging.WARNING, "cannot use the new secret; keeping the old one", error=error)
+            self.secret_reminder_at = time.monotonic() + REMINDER_SECONDS
+            message = "cannot use the new secret; keeping the old one, so no new `refuse` line is in force"
+            self.say(logging.ERROR, message, error=error)
 
     def look_for_quorum(self, seen: Mapping[str, Any], now: float) -> None:
         if seen["leader"] is not None:

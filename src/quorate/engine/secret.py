@@ -52,4 +52,8 @@ def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str]
 
     secret = Secret(path)
     warn_of_readers(secret.path)
+    if secret.refused and not secret.is_cluster:
+        logging.getLogger("quorate").warning(
+            f"`refuse` revokes nothing in the grant {secret.path}; move the line to the cluster's secret on each node"
+        )
     return secret

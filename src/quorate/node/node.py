@@ -267,11 +267,11 @@ class NativeNode:
             raise ConfigError(
                 "cannot replace the secret of a node that started without one; restart it with --secret FILE (secret=)"
             )
-        lines = run.secret.lines
+        before = run.secret.lines, run.secret.refused
         newer = run.secret.again()
         run.replace_secret(newer)
         warn_of_readers(newer.path)
-        return bool(newer.lines != lines)
+        return bool((newer.lines, newer.refused) != before)
 
     def stop(self, *, hand_over: float = 1.0) -> None:
         """End the thread and close the data. Waiting requests raise NodeFailed. May be called again.
