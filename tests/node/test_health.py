@@ -83,7 +83,7 @@ def test_metrics_without_the_library_name_the_package_to_install(port: int, monk
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     code, text = fetch(port, "/metrics")
     assert code == 501
-    assert "pip install 'quorate[metrics]'" in json.loads(text)["error"]
+    assert "pip install prometheus-client" in json.loads(text)["error"]
     with pytest.raises(ConfigError, match="prometheus-client"):
         metrics_text([])
     assert fetch(port, "/live")[0] == 200

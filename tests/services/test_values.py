@@ -170,7 +170,7 @@ def test_types_without_keys_are_refused(type: Any) -> None:
 def test_only_types_need_msgspec(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "msgspec", None)
     assert build(None, x="1") == {"x": 1}
-    with pytest.raises(ConfigError, match=r"pip install 'quorate\[app\]'"):
+    with pytest.raises(ConfigError, match="pip install msgspec"):
         shape_of(Settings)
 
 

@@ -59,7 +59,7 @@ def shape_of(type: Any) -> Shape:
     try:
         import msgspec
     except ImportError:
-        raise ConfigError("mapping(type=...) needs msgspec: pip install 'quorate[app]'") from None
+        raise ConfigError("mapping(type=...) needs msgspec: pip install msgspec") from None
     if _fields(type) is None and typing.get_origin(type) is not dict:
         raise InvalidArgument(
             f"invalid type {type!r}: expected a msgspec.Struct, a dataclass, a TypedDict, or dict[str, ...]"

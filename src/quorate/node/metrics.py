@@ -1,4 +1,4 @@
-"""The status of nodes as Prometheus text, by prometheus-client (``pip install 'quorate[metrics]'``).
+"""The status of nodes as Prometheus text, by prometheus-client.
 
 This file names the numbers of ``status()`` and describes them. It does not depend on HTTP.
 """
@@ -16,7 +16,7 @@ __all__ = ["CONTENT_TYPE", "metrics_available", "metrics_text"]
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
-MISSING: Final = "Prometheus metrics need prometheus-client: pip install 'quorate[metrics]'"
+MISSING: Final = "Prometheus metrics need prometheus-client: pip install prometheus-client"
 
 ROLES: Final = ("follower", "pre_candidate", "candidate", "leader")
 
