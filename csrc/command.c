@@ -259,6 +259,7 @@ static void take_body(reader *input, command *out) {
 static const char *check_head(const command *head) {
     uint8_t operation = head->operation;
     if (head->flags & ~COMMAND_FLAGS) return "unknown flags";
+    if ((head->flags & COMMAND_RESERVE) && operation != OPERATION_TRANSACTION) return "unknown flags";
     if (head->flags & COMMAND_NUMBERED) {
         if (!head->session || !head->number || !head->window || head->window > head->number)
             return "a numbered command has a session, a number, and a window of 1 to the number";

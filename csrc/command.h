@@ -34,8 +34,9 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *
  *    1: release 0.1
  *    2: one entry grants a bounded number of waiters, and later entries continue; the cluster has an origin
- *    3: each client has limits, and the values of holders and waiters are checked against the size of the store */
-enum { STORE_VERSION = 3 };
+ *    3: each client has limits, and the values of holders and waiters are checked against the size of the store
+ *    4: a transaction may use the reserve of a full store */
+enum { STORE_VERSION = 4 };
 
 /* Milliseconds since 1970 at the end of the year 9999, the last that Python's datetime can show. */
 #define COMMAND_TIME_MAX UINT64_C(253402300799999)
@@ -69,7 +70,8 @@ enum command_flags {
     COMMAND_FENCED = 2,   /* only while the named permit has a holder of this token */
     COMMAND_OWNED = 4,    /* the written key belongs to the session and is deleted with it */
     COMMAND_TRY = 8,      /* an acquire that fails instead of waiting */
-    COMMAND_FLAGS = 15
+    COMMAND_RESERVE = 16, /* a transaction that may use the reserve of a full store; from store version 4 on */
+    COMMAND_FLAGS = 31
 };
 
 enum compare_target {

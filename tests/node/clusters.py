@@ -15,7 +15,7 @@ from quorate.storage import Faults
 NAMES = "abcdefg"
 PATIENT = RaftConfig(election_timeout_min_ms=300, election_timeout_max_ms=600)
 """Election timeouts for busy machines, where an unwanted election would fail a test."""
-STORE_VERSION = 3
+STORE_VERSION = 4
 """The store version to which a cluster of this build upgrades by itself."""
 T = TypeVar("T")
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import quorate
 from node.clusters import PATIENT, STORE_VERSION, Cluster, free_sockets, members_of, until
 from node.fake_member import FakeMember
 from quorate.node.node import NativeNode
@@ -41,6 +42,32 @@ def test_member_without_support_for_a_version_prevents_the_upgrade() -> None:
         assert version(node) == 1
 
 
+def test_cluster_uses_the_newest_version_that_all_members_support() -> None:
+    own, other = free_sockets(2)
+    members = members_of(f"127.0.0.1:{listener.getsockname()[1]}" for listener in (own, other))
+    node = NativeNode("a", 1, members, listen=own, config=PATIENT, durability="memory")
+    with node, FakeMember(node, 2, other) as follower:
+        follower.store_version = 3
+        follower.connect()
+        follower.accept()
+        while version(node) == 1:
+            follower.follow_once()
+        assert version(node) == 3
+
+
+def test_new_client_of_a_full_store_writes_into_the_reserve() -> None:
+    with Cluster(1) as cluster:
+        node = cluster.leader()
+        node.execute(commands.put("large", bytes(2000)))
+        node.execute(commands.set_limits({Limit.KEYS: 1, Limit.STORE_BYTES: 1024}))
+        with quorate.connect(f"quorate://{node.address}", timeout=PATIENCE) as client, client.session() as session:
+            transaction = client.transaction().then(quorate.op.put("worker", b"1", owned=True))
+            with pytest.raises(quorate.LimitExceeded):
+                transaction.commit(session=session)
+            transaction.commit(session=session, reserve=True)
+            assert client.get("worker").value == b"1"
+
+
 def test_leader_grants_all_waiters_without_further_writes() -> None:
     readers = 3000
     with Cluster(1) as cluster:
@@ -71,7 +98,7 @@ def test_leader_grants_all_waiters_without_further_writes() -> None:
         until(all_hold, PATIENCE)
 
 
-@pytest.mark.parametrize("old", [1, 2])
+@pytest.mark.parametrize("old", [1, 2, 3])
 def test_data_of_an_earlier_version_is_upgraded(tmp_path: Path, old: int) -> None:
     """The directory has a snapshot and later entries, both of that version.
 

@@ -210,3 +210,31 @@ def test_clients_above_the_maximum_have_no_limits() -> None:
         driver.ok(c.session_end(late, SessionEnd.GOODBYE))
         driver.ok(c.session_end(first, SessionEnd.GOODBYE))
     assert other.saved() == log.saved()
+
+
+@pytest.mark.parametrize("limit", [Limit.STORE_BYTES, Limit.CLIENT_BYTES])
+def test_reserve_of_bytes_is_bounded(limit: Limit) -> None:
+    log = Clients(4)
+    log.ok(c.set_limits({limit: 1024}))
+
+    def put(number: int, reserve: bool) -> Result:
+        return log.do(c.transaction([], [c.do_put(f"{number}", bytes(10**6))], session=log.greedy, reserve=reserve))
+
+    assert put(0, False).number == limit
+    assert [put(number, True).status for number in range(17)] == [Status.OK] * 16 + [Status.LIMIT]
+    assert Store.restore([log.saved()]).reader.count() == 16
+
+
+def test_reserve_of_keys_is_bounded() -> None:
+    log = Clients(4)
+    log.ok(c.set_limits({Limit.KEYS: 100}))
+    for batch in range(2001):
+        log.ok(c.transaction([], [c.do_put(f"{batch}/{number}", b"") for number in range(100)], reserve=True))
+    refused = log.do(c.transaction([], [c.do_put("more", b"")], reserve=True))
+    assert (refused.status, refused.number) == (Status.LIMIT, Limit.KEYS)
+
+
+def test_reserve_is_an_unknown_flag_before_version_4(log: Clients) -> None:
+    result = log.do(c.transaction([], [c.do_put("key", b"")], reserve=True))
+    assert (result.status, result.body) == (Status.MALFORMED, b"unknown flags")
+    assert log.value("key") is None

@@ -75,10 +75,20 @@ class Transaction(TransactionParts):
         return self
 
     def commit(
-        self, *, if_fence: Fence | None = None, session: Session | None = None, timeout: float | None = None
+        self,
+        *,
+        if_fence: Fence | None = None,
+        session: Session | None = None,
+        reserve: bool = False,
+        timeout: float | None = None,
     ) -> Committed:
-        """Run the transaction. It raises like :meth:`Client.put`. Conditions that do not hold are not an error."""
-        return self._runner.run(self._core.commit(self, timeout, if_fence, session and session._client_session))
+        """Run the transaction. It raises like :meth:`Client.put`. Conditions that do not hold are not an error.
+
+        With ``reserve`` it may use the reserve of a full store, for the few writes that are needed to make room. Other
+        services, and clusters with a member of an older version, have no reserve.
+        """
+        client_session = session and session._client_session
+        return self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
 
 
 @final

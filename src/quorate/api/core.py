@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from quorate.api import limits
 from quorate.api.op import Operation, delete_range
 from quorate.client.backend import Backend, ClientSession, Member
+from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Fence, Key, Value, fence_of, key_of, range_of, value_of
 from quorate.client.outcomes import checked, error_of
@@ -242,10 +243,19 @@ class Core:
         timeout: float | None,
         if_fence: Fence | None,
         client_session: ClientSession | None,
+        reserve: bool = False,
     ) -> Flow[Committed]:
         """A transaction."""
         prefix = self.prefix
         head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
+        left = self.seconds(timeout)
+        if reserve and self.backend.capabilities is QUORATE:
+            # An older member would refuse the flag again and again, which holds up the session's other commands.
+            deadline = time.monotonic() + left
+            status = yield from self.backend.status(left)
+            left = max(deadline - time.monotonic(), 0.0)
+            if status.get("store", {}).get("version", 1) >= 4:
+                head["reserve"] = True
         command = commands.transaction(
             [each.encoded(prefix) for each in parts._when],
             [each.part(prefix) for each in parts._then],
@@ -253,7 +263,7 @@ class Core:
             fence=fence_of(if_fence, prefix),
             **head,
         )
-        result = checked((yield from self.backend.write(command, self.seconds(timeout), client_session)))
+        result = checked((yield from self.backend.write(command, left, client_session)))
         if ResultFlag.SHORT in result.flags:
             return Committed(result.succeeded, result.revision, None)
         branch = parts._then if result.succeeded else parts._otherwise

@@ -2,8 +2,8 @@
 
 The rules of the store belong to a version. Replicas that follow different rules would diverge silently, so the version itself
 is an entry of the log: on every node, and in each replay, everything before it is applied by the old rules. The leader proposes
-the version of its program when every member, learners included, has said that it supports it. Until then it asks those that
-have not, in a form that release 0.1 answers with a refusal.
+the newest version that every member, learners included, has said that it supports. It keeps asking those that are behind its
+own program, in a form that release 0.1 answers with a refusal.
 
 Since version 2 a cluster has an origin: random bytes that tell it from another cluster whose members have the same names, as
 staging and production often do. The entry that raises the version contains it.
@@ -105,11 +105,11 @@ cdef inline bint needs_new_version(Loop *loop) noexcept nogil:
 
 
 cdef int raise_version(Loop *loop, uint64_t now) except -1 nogil:
-    """Propose the new version if all members support it, or ask those that have not said so."""
+    """Propose the newest version that all members support, and ask those that are behind this program."""
     cdef vector[uint64_t] ids
     cdef Peer *peer
     cdef size_t i
-    cdef bint all_support = True
+    cdef uint8_t common = STORE_VERSION
     cdef uint8_t[17] body
     loop.members.next_version_check = now + VERSION_CHECK_US
     member_ids(&loop.core.log.configurations.back().second, &ids)
@@ -119,12 +119,14 @@ cdef int raise_version(Loop *loop, uint64_t now) except -1 nogil:
         peer = find_peer(&loop.peers, ids[i])
         if peer != NULL and peer.store_version >= STORE_VERSION:
             continue
-        all_support = False
+        common = min(common, <uint8_t>(0 if peer == NULL else peer.store_version))
         if peer != NULL and not peer.version_asked:
             ask_version(loop, peer, now)
-    if not all_support:
+    if common < 2 or common < loop.store.cluster_version or (
+        common == loop.store.cluster_version and has_origin(loop.store.origin)
+    ):
         return 0
-    body[0] = STORE_VERSION
+    body[0] = common
     memcpy(&body[1], loop.members.new_origin, 16)
     return propose_command(loop, OPERATION_SET_VERSION, body, sizeof(body))
 

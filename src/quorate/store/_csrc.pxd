@@ -113,6 +113,7 @@ cdef extern from "command.h" nogil:
         COMMAND_FENCED
         COMMAND_OWNED
         COMMAND_TRY
+        COMMAND_RESERVE
         COMPARE_VALUE
         COMPARE_MOD_REVISION
         COMPARE_CREATE_REVISION

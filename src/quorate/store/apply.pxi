@@ -111,6 +111,8 @@ cdef int apply_decoded(StoreState *store, const command *cmd, const char *error,
     out.flags = 0
     out.number = 0
     store.body.length = 0
+    if error == NULL and cmd.flags & COMMAND_RESERVE and store.cluster_version < 4:
+        error = b"unknown flags"  # as members say that do not know the flag
     if error != NULL:
         out.status = MALFORMED
         if sink_put(&store.body, error, strlen(error)) < 0:

@@ -293,18 +293,19 @@ def do_range(object start, object end=b"", uint32_t limit=0) -> bytes:
 
 def transaction(
     list compares not None, list then not None, list otherwise=[], *, uint64_t session=0, object number=None,
-    uint64_t mark=0, object fence=None
+    uint64_t mark=0, object fence=None, bint reserve=False
 ) -> bytes:
     """Execute ``then`` if all ``compares`` hold, else ``otherwise``.
 
-    The whole branch gets one revision, or is refused. It must not write a key twice.
+    The whole branch gets one revision, or is refused. It must not write a key twice. With ``reserve`` it may use the reserve
+    of a full store, which needs store version 4.
     """
     cdef _Draft out = _Draft.__new__(_Draft)
     cdef view bytes_
     if max(len(compares), len(then), len(otherwise)) > 0xFFFF:
         raise InvalidArgument(f"transaction too large: {len(compares)} comparisons, {len(then)} and {len(otherwise)} "
                               "operations; the limit is 256 each")
-    begin_command(&out.to, OPERATION_TRANSACTION, 0, session, number, mark, fence, 256)
+    begin_command(&out.to, OPERATION_TRANSACTION, COMMAND_RESERVE if reserve else 0, session, number, mark, fence, 256)
     sink_u16(&out.to, <uint16_t> len(compares))
     sink_u16(&out.to, <uint16_t> len(then))
     sink_u16(&out.to, <uint16_t> len(otherwise))

@@ -9,6 +9,10 @@ The revisions and the owner of a key are fields of its row: `create_revision`, `
 cdef enum:
     OWNED_KEY_MAX = 8 + 4096
     NUMBER_BYTES = 20  # a sign and 19 digits
+    # The reserve of a full store: a part of the limit, and at least so much. Changing these needs a new store version.
+    RESERVE_DIVISOR = 16
+    RESERVE_KEYS_MIN = 200000
+    RESERVE_BYTES_MIN = 16777216
 
 
 # What the operations of one command add, because together they must stay within the limits.
@@ -17,6 +21,14 @@ cdef struct Growth:
     uint64_t bytes
     uint64_t owned
     uint64_t client  # bytes that count for the client
+    bint reserve     # the command may use the reserve
+
+
+cdef inline uint64_t size_limit(const StoreState *store, uint32_t limit, const Growth *growth) noexcept nogil:
+    """Return LIMIT_KEYS, LIMIT_STORE_BYTES or LIMIT_CLIENT_BYTES for a command."""
+    cdef uint64_t value = store.limits[limit]
+    cdef uint64_t least = RESERVE_KEYS_MIN if limit == LIMIT_KEYS else RESERVE_BYTES_MIN
+    return value + max(value // <uint64_t> RESERVE_DIVISOR, least) if growth.reserve else value
 
 
 cdef inline uint32_t owned_key(uint8_t *out, uint64_t session, const uint8_t *key, uint32_t length) noexcept nogil:
@@ -33,7 +45,7 @@ cdef uint32_t check_client(StoreState *store, const tree_place *at, uint64_t cos
     if cost <= before:
         return 0
     growth.client += cost - before
-    return LIMIT_CLIENT_BYTES if store.client.bytes + growth.client > store.limits[<int> LIMIT_CLIENT_BYTES] else 0
+    return LIMIT_CLIENT_BYTES if store.client.bytes + growth.client > size_limit(store, LIMIT_CLIENT_BYTES, growth) else 0
 
 
 cdef inline uint32_t check_put(
@@ -49,13 +61,13 @@ cdef inline uint32_t check_put(
         return LIMIT_VALUE_BYTES
     if at.found == NULL:
         growth.keys += 1
-        if forest_count(store.trees, KEYS) + growth.keys > store.limits[<int> LIMIT_KEYS]:
+        if forest_count(store.trees, KEYS) + growth.keys > size_limit(store, LIMIT_KEYS, growth):
             return LIMIT_KEYS
     else:
         before = item_cost(at.found)
     if cost > before:
         growth.bytes += cost - before
-        if forest_bytes(store.trees) + growth.bytes > store.limits[<int> LIMIT_STORE_BYTES]:
+        if forest_bytes(store.trees) + growth.bytes > size_limit(store, LIMIT_STORE_BYTES, growth):
             return LIMIT_STORE_BYTES
     if owner and (at.found == NULL or at.found.session != owner):
         growth.owned += 1
@@ -373,6 +385,7 @@ cdef int apply_transaction(StoreState *store, const command *cmd, Outcome *out) 
     first = 0 if succeeded else cmd.thens
     last = cmd.thens if succeeded else cmd.thens + cmd.elses
     growth.keys = growth.bytes = growth.owned = growth.client = 0
+    growth.reserve = cmd.flags & COMMAND_RESERVE
     at = 0
     for i in range(last):
         command_part_next(cmd, &at, &part)
@@ -410,6 +423,7 @@ cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except 
             out.flags |= MORE
         return 0
     growth.keys = growth.bytes = growth.owned = growth.client = 0
+    growth.reserve = cmd.flags & COMMAND_RESERVE
     forest_seek(store.trees, KEYS, cmd.key.bytes, cmd.key.length, &at)
     if cmd.operation == OPERATION_DELETE:
         if at.found != NULL:
