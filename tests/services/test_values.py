@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, TypedDict
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 import pytest
@@ -125,6 +127,52 @@ def test_typed_value_errors_name_the_key_and_the_cause(name: str, value: str | b
     with pytest.raises(ConfigError) as caught:
         build(Settings, **{name: value})
     assert f"config/{name.replace('__', '/')}" in str(caught.value)
+    assert advice in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("type", "text", "expected"),
+    [
+        (int, "+5", 5), (int, "1_000", 1000), (int, "-0", 0), (float, ".5", 0.5), (float, "-.5", -0.5), (float, "5.", 5),
+        (float, "1.000", 1), (float, "1e3", 1000), (int | float, "+.5", 0.5), (Decimal, ".50", Decimal("0.50")),
+        (str | None, "null", None), (str | None, '"null"', "null"), (str | None, "none", "none"), (str, "null", "null"),
+        (str, "+5", "+5"), (int | str, "1.000", "1.000"), (Path | None, "null", None),
+        (timedelta, "30s", timedelta(seconds=30)), (timedelta, "1h 30m", timedelta(minutes=90)),
+        (timedelta, "2 Days", timedelta(2)), (timedelta, "1:30:00", timedelta(minutes=90)),
+        (timedelta, "500ms", timedelta(seconds=0.5)), (timedelta, ".5", timedelta(seconds=0.5)),
+        (time, "03:00", time(3)), (time, "3:00 UTC", time(3, tzinfo=timezone.utc)),
+        (date, "20270102", date(2027, 1, 2)), (date, "2027/1/2", date(2027, 1, 2)),
+        (datetime, "20270102", datetime(2027, 1, 2)), (datetime | None, "2027-01-02 3:00", datetime(2027, 1, 2, 3)),
+        (datetime, "2027-01-02T03:00:00Z", datetime(2027, 1, 2, 3, tzinfo=timezone.utc)),
+        (datetime, "1798848000", datetime(2027, 1, 2, tzinfo=timezone.utc)),
+        (Path, "/var/log", Path("/var/log")), (Path, "~/log", Path.home() / "log"), (Path, "[a]", Path("[a]")),
+        (IPv4Network, "10.0.0.0/8", IPv4Network("10.0.0.0/8")),
+        (list[datetime], "[20270102]", [datetime(2027, 1, 2)]), (list[Path], '["a"]', [Path("a")]),
+        (tuple[str, time], '["3:00", "3:00"]', ("3:00", time(3))),
+        (dict[str, timedelta], '{"a": "1d"}', {"a": timedelta(1)}), (Database, '{"port": "+1"}', Database(port=1)),
+    ],
+)  # fmt: skip
+def test_common_notations_are_read_as_meant(type: Any, text: str, expected: Any) -> None:
+    assert build(dict[str, type], x=text) == {"x": expected}
+
+
+@pytest.mark.parametrize(
+    ("type", "text", "advice"),
+    [
+        (int, "1,000", "write 1000 without"), (int, "1.000", "write 1000 without"), (int, "1 000 000", "write 1000000"),
+        (int, "1,5", "a whole number"), (int, "0644", "leading zeros"), (int, "30s", "without a unit"),
+        (int | None, "", "or null"), (float, "1,000", "write 1000 without a separator, or 1.0 with a point"),
+        (Any, "1,000", "write 1000 without"), (Decimal, "9,90", "write 9.9 "), (float, "50%", "without a unit"),
+        (timedelta, "03:00", "1h30m"), (timedelta, "1M", "1h30m"), (timedelta, "999999999999w", "1h30m"),
+        (time, "3pm", "24-hour"), (date, "01/02/2027", "2027-01-02"), (datetime, "2027", "2027-01-02"),
+        (datetime, "202701020300", "2027-01-02"), (datetime, "20271301", "2027-01-02"),
+        (datetime, "31012027", "2027-01-02"), (Path, "", "write . for"), (Color, "RED", "one of red"),
+        (Literal["a", "b"], "c", "one of a, b"),
+    ],
+)  # fmt: skip
+def test_ambiguous_notations_are_refused_with_the_form_to_write(type: Any, text: str, advice: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        build(dict[str, type], x=text)
     assert advice in str(caught.value)
 
 

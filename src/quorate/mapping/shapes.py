@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import re
 import types
 import typing
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Annotated, Any, Final, Protocol, Union
 
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.mapping.text import AMBIGUOUS, DECIMAL_COMMA, plain, text_of
+from quorate.mapping.notation import advice, construct, rewritten
+from quorate.mapping.text import AMBIGUOUS, plain, text_of
 
 __all__ = ["Plain", "Shape", "shape_of"]
 
@@ -24,7 +27,6 @@ _UNKNOWN: Final = object()
 _FORMS: Final = {
     "array": '; write JSON, as ["a", "b"]',
     "object": '; write JSON, as {"a": 1}',
-    "bool": "; write true or false",
 }
 
 
@@ -87,22 +89,25 @@ class _Typed:
         text = text_of(value, prefix + key)
         try:
             return self._convert(text, wanted)
-        except (ValueError, RecursionError) as error:
-            raise _refused(prefix + key, text, _advice(text, str(error))) from None
+        except (ValueError, OverflowError, RecursionError) as error:
+            raise _refused(prefix + key, text, _advice(text, wanted, str(error))) from None
 
     def _convert(self, text: str, wanted: Any) -> Any:
-        convert = self._msgspec.convert
+        convert = functools.partial(self._msgspec.convert, dec_hook=construct)
         if wanted is Any:
             return plain(text)
+        kinds = _kinds(wanted)
+        if text == "null" and types.NoneType in kinds:
+            return None
         if text[:1] in ('"', "[", "{"):
             try:
-                return convert(self._msgspec.json.decode(text), wanted, strict=False)
+                return convert(_rewritten_json(self._msgspec.json.decode(text), wanted), wanted, strict=False)
             except ValueError:
                 with contextlib.suppress(ValueError):
                     return convert(text, wanted)  # text that only begins like JSON
                 raise
         try:
-            return convert(text, wanted, strict=False)
+            return convert(rewritten(text, kinds), wanted, strict=False)
         except ValueError:
             if text.lower() not in AMBIGUOUS:
                 raise
@@ -122,23 +127,41 @@ class _Typed:
                     raise ConfigError(f"{whole} and {prefix}{key} are both set; delete one of them")
             at[name] = values[key]
         try:
-            return self._msgspec.convert(tree, self._type, strict=False)
+            return self._msgspec.convert(tree, self._type, strict=False, dec_hook=construct)
         except ValueError as error:
             raise ConfigError(_located(prefix, str(error))) from None
 
 
+def _kinds(type: Any) -> list[Any]:
+    """Return the members of a union, or the type itself, without Annotated and NewType."""
+    if typing.get_origin(type) is Annotated:
+        return _kinds(typing.get_args(type)[0])
+    if typing.get_origin(type) in (Union, types.UnionType):
+        return [kind for member in typing.get_args(type) for kind in _kinds(member)]
+    return _kinds(type.__supertype__) if isinstance(type, typing.NewType) else [type]
+
+
 def _bare(type: Any) -> Any:
     """A type without Annotated and without "or None"."""
-    while True:
-        if typing.get_origin(type) is Annotated:
-            type = typing.get_args(type)[0]
-        elif typing.get_origin(type) in (Union, types.UnionType):
-            others = [each for each in typing.get_args(type) if each is not types.NoneType]
-            if len(others) != 1:
-                return type
-            type = others[0]
-        else:
-            return type
+    others = [kind for kind in _kinds(type) if kind is not types.NoneType]
+    return others[0] if len(others) == 1 else type
+
+
+def _rewritten_json(value: Any, type: Any) -> Any:
+    """Apply the notation of single values to those inside of decoded JSON."""
+    bare = _bare(type)
+    inner = [argument for argument in typing.get_args(bare) if argument is not ...]
+    if isinstance(value, str) or (bare is datetime and isinstance(value, int)):
+        return rewritten(str(value), _kinds(type))
+    if isinstance(value, list) and len(inner) == 1:
+        return [_rewritten_json(item, inner[0]) for item in value]
+    if isinstance(value, list) and typing.get_origin(bare) is tuple and len(inner) == len(value):
+        return list(map(_rewritten_json, value, inner))
+    if isinstance(value, dict):
+        fields = _fields(bare) or {}
+        default = inner[1] if typing.get_origin(bare) is dict and inner else Any
+        return {name: _rewritten_json(item, fields.get(name, default)) for name, item in value.items()}
+    return value
 
 
 def _fields(type: Any) -> dict[str, Any] | None:
@@ -177,15 +200,17 @@ def _refused(key: str, text: str, cause: str) -> ConfigError:
     return ConfigError(f"the setting {key} is {shown!r}: {cause}")
 
 
-def _advice(text: str, message: str) -> str:
+def _advice(text: str, type: Any, message: str) -> str:
     """What to do about an error of msgspec."""
-    found = re.search(r"Expected `(.+?)`, got `str`( - at .*)?$", message)
-    if found is None:
+    if match := re.search(r"Expected `(.+?)`, got `str`( - at .*)?$", message):
+        wanted = match[1].replace(" | null", "")
+        message = f"expected {wanted}{_FORMS.get(wanted, '')}"
+    elif re.match(r"Expected `[^`]+` ", message):
+        return _lowered(message)  # a constraint such as >= 1; the notation is right
+    form = advice(text, _bare(type))
+    if form is None:
         return _lowered(message)
-    wanted = found[1].replace(" | null", "")
-    if DECIMAL_COMMA.fullmatch(text) and wanted in ("float", "int", "decimal"):
-        return f"expected {wanted}; write {text.replace(',', '.')} with a point, and thousands without a separator"
-    return f"expected {wanted}{_FORMS.get(wanted, '')}"
+    return f"{_lowered(message)}; {form}{', or null' if types.NoneType in _kinds(type) else ''}"
 
 
 def _located(prefix: str, message: str) -> str:

@@ -10,12 +10,13 @@ from typing import Any, Final
 
 from quorate.errors import ConfigError
 
-__all__ = ["MARKS", "NO_MARK", "decoded", "plain", "text_of"]
+__all__ = ["MARKS", "NO_MARK", "decoded", "number_advice", "plain", "text_of"]
 
 MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 NO_MARK: Final = "it has NUL bytes, as UTF-16 without a byte order mark has; save it as UTF-8"
 AMBIGUOUS: Final = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 DECIMAL_COMMA: Final = re.compile(r"[+-]?\d+,\d+")
+THOUSANDS: Final = re.compile(r"[+-]?[1-9]\d{0,2}([,.'\s])\d{3}(?:\1\d{3})*")
 
 
 def decoded(data: bytes, source: str) -> str:
@@ -46,6 +47,21 @@ def text_of(value: bytes, key: str) -> str:
     return decoded(value, key).replace("\r\n", "\n").strip()
 
 
+def number_advice(text: str, *, is_integer: bool = False) -> str:
+    """Return each way to write what a number with separators may mean; empty for other text.
+
+    >>> number_advice("1,500")
+    '1500 without a separator, or 1.5 with a point'
+    """
+    forms = []
+    if match := THOUSANDS.fullmatch(text):
+        forms.append(f"{text.replace(match[1], '').lstrip('+')} without a separator")
+    if DECIMAL_COMMA.fullmatch(text) and not is_integer:
+        whole, _, fraction = text.lstrip("+").partition(",")
+        forms.append(f"{whole}.{fraction.rstrip('0') or '0'} with a point")
+    return ", or ".join(forms)
+
+
 def plain(text: str) -> Any:
     """A value without a type: JSON if it is JSON, otherwise the text itself. Raises ValueError for what people mean
     differently.
@@ -59,9 +75,10 @@ def plain(text: str) -> Any:
     if word in AMBIGUOUS:
         raise ValueError(f'write {AMBIGUOUS[word]}, or "{text}" in quotation marks for the text')
     if DECIMAL_COMMA.fullmatch(text):
+        number = number_advice(text) if THOUSANDS.fullmatch(text) else text.lstrip("+").replace(",", ".")
+        items = ",".join(str(int(item)) for item in text.split(","))
         raise ValueError(
-            f'write {text.replace(",", ".")} for a number, [{text}] for a list, or "{text}" in quotation marks for the '
-            "text"
+            f'write {number} for a number, [{items}] for a list, or "{text}" in quotation marks for the text'
         )
     try:
         value = json.loads(text, parse_constant=lambda name: name)
