@@ -85,7 +85,7 @@ def test_status_says_how_to_repair_a_member_that_lost_its_disk(tmp_path: Path) -
         shutil.rmtree(tmp_path / wiped.name)
         wiped.start()
         until(lambda: any(member.trouble for member in leader.members()))
-        shown = " ".join(run(f"quorate://{leader.address}", "status").stdout.split())
+        shown = " ".join(run(f"quorate://{leader.address}", "status", code=1).stdout.split())
         assert f"quorate members remove {wiped.name}; quorate members add {wiped.name} {wiped.address}" in shown
         run(f"quorate://{leader.address}", "members", "remove", wiped.name)
         run(f"quorate://{leader.address}", "members", "add", wiped.name, wiped.address, "--promote")

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-from quorate.cli._words import decoded, words
+from quorate.cli._words import decoded, without_comments, words
 from quorate.errors import InvalidArgument
 from quorate.ring import Member
 
@@ -81,6 +81,9 @@ def parse_members(texts: Iterable[str]) -> list[Member]:
             raise InvalidArgument("cannot read the list of nodes: standard input is closed; pipe it in")
         given = decoded(sys.stdin.buffer.read(), "standard input")
         texts = [given if text.strip() == "-" else text for text in texts]
+    if "#" in texts:  # the shell has split the lines, so the end of the comment is lost
+        raise InvalidArgument('a comment is among the nodes; put the list in quotation marks, as "$(cat FILE)"')
+    texts = [without_comments(text) for text in texts]
     for text in texts:
         if any("\udc80" <= one <= "\udcff" for one in text):
             raise InvalidArgument(f"the list of nodes {text!r} is not valid UTF-8; save its file as UTF-8")
@@ -90,6 +93,11 @@ def parse_members(texts: Iterable[str]) -> list[Member]:
                 "after the comma if another node follows"
             )
     found = [word for text in texts for word in words(text)]
+    for word in found:
+        if word in ("-", "*", "//", "--", "=", "|") or re.fullmatch(r"\[[^\]]*|[^\[]*\]|\(.*", word):
+            raise InvalidArgument(
+                f"{word!r} does not look like a node; list only nodes, as {NOTATION}, and begin comments with #"
+            )
     if len(found) == 1 and os.path.isfile(found[0]):
         raise InvalidArgument(
             f'{found[0]!r} is a file, not a list of nodes; write "$(cat {found[0]})", or {found[0]}:1 if it is a node'

@@ -44,8 +44,8 @@ class Setting(click.Option):
         return None if value is None else value.strip().strip("\"'")
 
     def value_from_envvar(self, ctx: click.Context) -> Any:
-        value = super().value_from_envvar(ctx)
-        return [part for each in value for part in words(each)] if self.multiple and value else value
+        value = self.resolve_envvar_value(ctx)
+        return words(value) if self.multiple and value else super().value_from_envvar(ctx)
 
 
 def setting(flag: str, **more: Any) -> Callable[[F], F]:
@@ -65,6 +65,12 @@ class PathOption(click.Path):
             if re.match(r"~|.*[$][{\w]", full):
                 self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)
             value = full
+        if isinstance(value, str) and not value.strip():
+            self.fail(
+                f"the path is empty; {'write . for the current directory' if self.dir_okay else 'name a file'}",
+                param,
+                ctx,
+            )
         return super().convert(value, param, ctx)
 
 
@@ -78,7 +84,7 @@ class MembersOption(MembersType):
             pairs = list(value.items())
         else:
             pairs = []
-            for part in words(str(value)):
+            for part in words(re.sub(r"[ \t]*=[ \t]*", "=", str(value))):
                 name, equals, address = part.partition("=")
                 if not equals or not name or not address:
                     self.fail(

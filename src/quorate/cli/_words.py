@@ -13,7 +13,7 @@ from typing import Final
 from quorate.errors import ConfigError
 from quorate.mapping.text import MARKS, NO_MARK, decoded
 
-__all__ = ["decoded", "read_lines", "words"]
+__all__ = ["decoded", "read_lines", "without_comments", "words"]
 
 CHUNK: Final = 1 << 18
 """The most bytes of standard input to read at once."""
@@ -43,10 +43,19 @@ def read_lines(read: Callable[[int], bytes], source: str) -> Iterator[list[bytes
         yield batch
 
 
+def without_comments(text: str) -> str:
+    """Remove each comment: from a ``#`` that begins a word to the end of its line.
+
+    >>> without_comments("rack#1 # old")
+    'rack#1 '
+    """
+    return re.sub(r"(?<![^\s,;])#[^\r\n]*", "", text.strip("\ufeff"))
+
+
 def words(text: str) -> list[str]:
-    """Split a list at spaces, commas, semicolons and line ends, and remove quotation marks.
+    """Split a list at spaces, commas, semicolons and line ends, and remove comments and quotation marks.
 
     >>> words('"n1; n2,n3"')
     ['n1', 'n2', 'n3']
     """
-    return [word for part in re.split(r"[\s,;]+", text.strip("\ufeff")) if (word := part.strip("\"'“”"))]
+    return [word for part in re.split(r"[\s,;]+", without_comments(text)) if (word := part.strip("\"'“”"))]

@@ -92,7 +92,7 @@ def _load(ctx: click.Context, param: click.Parameter, value: Path | None) -> Non
     show_default=True, help="memory stores nothing on disk.",
 )  # fmt: skip
 @setting(
-    "--secret", type=PathOption(), metavar="FILE",
+    "--secret", type=PathOption(dir_okay=False), metavar="FILE",
     help="File with the secret of the cluster (quorate secret new FILE), the same on each node.",
 )  # fmt: skip
 @setting("--insecure", is_flag=True, help="Accept connections without a secret, also from other hosts.")

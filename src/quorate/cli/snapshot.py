@@ -10,6 +10,7 @@ from typing import Final
 import click
 
 from quorate.cli._output import console, print_json
+from quorate.cli._settings import PathOption
 from quorate.cli._words import words
 from quorate.storage._storage import open_reader
 from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
@@ -53,7 +54,7 @@ def save(directory: Path, file: Path, as_json: bool) -> None:
 
 @snapshot.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=PathOption(file_okay=False))
 @click.option("--name", default="", help="Name of the node that the directory is for.")
 @click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")
 @click.option(

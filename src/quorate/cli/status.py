@@ -35,7 +35,8 @@ ASKED_AT_ONCE: Final = 16
 def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Show every member of the cluster: role, term, progress, disk latency.
 
-    Exit codes: 0 all members answered and one leads; 1 a member did not answer, or there is no leader.
+    Exit codes: 0 all members work and one leads; 1 there is no leader, or a member does not answer, has lost its data,
+    has a full disk or knows no leader.
     """
     if is_service_url(url):
         _show_service(url, timeout, prometheus=prometheus, as_json=as_json)
@@ -50,7 +51,12 @@ def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> 
     else:
         _show(found)
     led = any(each.get("role") == "leader" for each in found)
-    raise SystemExit(0 if led and all("term" in each for each in found) else 1)
+    raise SystemExit(0 if led and all(map(_works, found)) else 1)
+
+
+def _works(member: dict[str, Any]) -> bool:
+    """Whether a member answers and takes part in the cluster."""
+    return bool(member.get("leader")) and not member.get("trouble") and not member["disk"].get("full")
 
 
 def _reasons(found: list[dict[str, Any]]) -> str:
@@ -187,6 +193,10 @@ def _show(found: list[dict[str, Any]]) -> None:
             out.print(f"{visible(each['name'])}: no disk space")
     if not any(each.get("role") == "leader" for each in found):
         out.print("no leader; a majority of the members must run and reach each other")
+        return
+    for each in found:
+        if "term" in each and not each["leader"] and not each.get("trouble"):
+            out.print(f"{visible(each['name'])}: knows no leader; check that it is a member and reaches the others")
 
 
 def _age(seconds: float) -> str:

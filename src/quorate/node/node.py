@@ -125,6 +125,8 @@ class NativeNode:
             )
         if durability == "fsync" and data_dir is None:
             raise ConfigError('a node needs data_dir to store its data; use durability="memory" to store nothing')
+        if durability == "fsync" and isinstance(data_dir, str) and not data_dir.strip():
+            raise ConfigError('data_dir is empty; name a directory, or write "." for the current one')
         if durability == "memory" and data_dir is not None:
             raise ConfigError(
                 'data_dir has no effect with durability="memory", which stores nothing; remove one of them'
