@@ -725,6 +725,12 @@ forest_hold *forest_keep(forest *trees) {
     return NULL;
 }
 
+uint32_t forest_free_holds(const forest *trees) {
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < TREE_HOLDS; i++) count += !trees->holds[i].version;
+    return count;
+}
+
 const tree_version *forest_held(const forest_hold *hold) { return hold->version; }
 void forest_drop(forest_hold *hold) { __atomic_store_n(&hold->dropped, 1u, __ATOMIC_RELEASE); }
 

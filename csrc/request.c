@@ -77,6 +77,7 @@ int request_query(const void *bytes, size_t length, query *out) {
         out->start = take_name(&input, 0, PERMIT_NAME_MAX);
         break;
     case QUERY_CLIENTS: out->limit = take_u32(&input); break;
+    case QUERY_BACKUP: out->offset = take_u64(&input); break;
     default: return -1;
     }
     return ended(&input);

@@ -22,7 +22,8 @@ enum query_what {
     QUERY_SESSION = 4,     /* u64 session */
     QUERY_ACQUISITION = 5, /* u64 session, u64 acquisition */
     QUERY_PERMIT = 6,      /* u32 limit, name */
-    QUERY_CLIENTS = 7      /* u32 limit: the clients that use most of what one client may use */
+    QUERY_CLIENTS = 7,     /* u32 limit: the clients that use most of what one client may use */
+    QUERY_BACKUP = 8       /* u64 offset: the next piece of a snapshot of the store; 0 begins one */
 };
 
 enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTER_ID = 16, ASK_HEAD = 13 };
@@ -30,7 +31,7 @@ enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTE
 /* u8 consistency (0: linearizable, 1: local), u64 revision, u8 what (query_what), and the fields listed there. */
 typedef struct query {
     uint64_t min_revision; /* the node answers a local query only after it has applied this revision */
-    uint64_t session, acquisition;
+    uint64_t session, acquisition, offset;
     view start, end; /* start also holds the key or the name */
     uint32_t limit, bytes_most;
     uint8_t local, what, keys_only;

@@ -76,6 +76,7 @@ int rights_of_query(rights_check *check, const void *body, size_t length) {
     case QUERY_PERMIT: return may_use(check, 0, request.start);
     case QUERY_RANGE:
     case QUERY_COUNT: return may_use_range(check, 0, request.start, request.end);
+    case QUERY_BACKUP:
     case QUERY_CLIENTS: return RIGHT_OPERATOR;
     default: return may_use_session(check, request.session);
     }

@@ -141,6 +141,8 @@ forest_figures forest_measure(const forest *trees);
 
 /* Hold the published version. Returns NULL if there are TREE_HOLDS holds already, or if out of memory. */
 forest_hold *forest_keep(forest *trees);
+/* Return how many more versions can be kept now. For the writer. */
+uint32_t forest_free_holds(const forest *trees);
 /* Return the version of a hold. */
 const tree_version *forest_held(const forest_hold *hold);
 /* Drop a hold, from any thread. The version must not be used afterwards. */

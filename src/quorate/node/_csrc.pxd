@@ -18,6 +18,7 @@ cdef extern from "request.h" nogil:
         QUERY_ACQUISITION
         QUERY_PERMIT
         QUERY_CLIENTS
+        QUERY_BACKUP
     ctypedef struct ask_frame:
         uint64_t id
         uint32_t patience_ms
@@ -34,6 +35,7 @@ cdef extern from "request.h" nogil:
         uint64_t min_revision
         uint64_t session
         uint64_t acquisition
+        uint64_t offset
         view start
         view end
         uint32_t limit

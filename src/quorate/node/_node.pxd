@@ -214,6 +214,8 @@ cdef cppclass Client:
     cbool has_asked
     uint64_t input_due       # the rest of a frame must arrive by then; 0: no frame has begun
     uint64_t output_due      # some of the output must be taken by then; 0: no output waits
+    SnapshotWriter *backup   # owned; the version of the store that it is reading (backups.pxi), or NULL
+    uint64_t backup_due      # it must ask for the next piece by then; 0: there is no backup
     uint64_t output_memory   # as counted in Clients.output_memory
     uint64_t welcomed_at
     uint32_t partial_bytes   # of a frame that has begun, as counted in Clients.partial_bytes
@@ -232,7 +234,7 @@ cdef cppclass Clients:
     vector[uint32_t] resting     # slots with a rest_until in the future
     buffer *spare                # a chunk to receive into; idle clients have none
     uint32_t count
-    uint32_t timers              # how many input_due, output_due and proof_due are set
+    uint32_t timers              # how many input_due, output_due, backup_due and proof_due are set
     uint64_t next_check          # when they are checked; 0: none is set
     uint64_t queued_bytes        # of all clients
     uint64_t output_memory       # of the buffers that hold them

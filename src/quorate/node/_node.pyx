@@ -146,6 +146,9 @@ from quorate.store._csrc cimport (
     command_admit,
     command_frees,
     command_needs_admission,
+    forest_bytes,
+    forest_count,
+    forest_free_holds,
     forest_pin,
     forest_reclaim,
     forest_unpin,
@@ -156,6 +159,7 @@ from quorate.store._csrc cimport (
     view,
 )
 from quorate.store._store cimport (
+    KEYS,
     Client as StoreClient,
     EVENT_GRANT,
     Event as StoreEvent,
@@ -240,6 +244,7 @@ include "member_requests.pxi"   # the way of these requests to the leader
 include "store_version.pxi"     # upgrades of the replicated store
 include "snapshots.pxi"         # when a snapshot is due, sent or installed
 include "snapshot_files.pxi"    # the two threads that write and read them
+include "backups.pxi"           # a snapshot that a client reads piece by piece
 include "peers.pxi"             # members: connecting, sending
 include "peer_connections.pxi"  # their connections: slots, receiving
 include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret

@@ -91,6 +91,7 @@ cdef int close_client(Loop *loop, Client *client) except -1 nogil:
     track_frame(client, 0, 0)
     set_timer(clients, &client.output_due, 0, 0)
     set_timer(clients, &connection.proof_due, 0, 0)
+    end_backup(loop, client)
     loop.queries.abandoned += client.unanswered
     clients.counters[CLIENT_ENDED] += 1
     clients.count -= 1
@@ -578,6 +579,8 @@ cdef int clients_tick(Loop *loop, uint64_t now) except -1 nogil:
         client = clients.slots[i]
         if client == NULL:
             continue
+        if client.backup_due and client.backup_due <= now:
+            end_backup(loop, client)
         if client.input_due and client.input_due <= now:
             refuse_client(loop, client, CLIENT_SLOW, TURNED_MALFORMED, b"the rest of a frame did not arrive in time")
         elif has_stopped_reading(client, now):

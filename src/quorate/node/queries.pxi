@@ -71,7 +71,10 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     cdef sink *out = new_answer(loop)
     cdef uint32_t ticket, bytes_most
     cdef bint short
-    cdef const tree_version *version = forest_pin(store.trees, &ticket)
+    cdef const tree_version *version
+    if decoded.what == QUERY_BACKUP:
+        return answer_backup(loop, request, decoded.offset)
+    version = forest_pin(store.trees, &ticket)
     if decoded.what == QUERY_CLIENTS:
         short = write_largest_clients(store, min(decoded.limit, <uint32_t>CLIENTS_PER_ANSWER), out) < 0
         loop.queries.produced += store.clients.size() * CLIENT_RANK_COST

@@ -122,6 +122,8 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"queues.output_bytes", seen.output_bytes)
     count += put_number(out, b"store.version", store.cluster_version)
     count += put_number(out, b"store.sessions", store.sessions.size())
+    count += put_number(out, b"store.keys", forest_count(store.trees, KEYS))
+    count += put_number(out, b"store.bytes", forest_bytes(store.trees))
     count += put_number(out, b"store.first_available", watch_first_available(store))
     count += put_number(out, b"store.events", store.history.end - store.history.first)
     count += put_number(out, b"store.value_bytes_max", store.limits[<int>LIMIT_VALUE_BYTES])

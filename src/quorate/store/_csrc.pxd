@@ -70,6 +70,7 @@ cdef extern from "tree.h" nogil:
     uint64_t forest_count(const forest *trees, uint32_t table)
     uint64_t forest_bytes(const forest *trees)
     forest_figures forest_measure(const forest *trees)
+    uint32_t forest_free_holds(const forest *trees)
     forest_hold *forest_keep(forest *trees)
     const tree_version *forest_held(const forest_hold *hold)
     void forest_drop(forest_hold *hold)

@@ -1,0 +1,45 @@
+"""Backups of a running node: a client reads a snapshot of the store, one piece for each request.
+
+The first request holds the current version of the store, so all pieces show the same revision while entries are applied. The
+loop encodes each piece when it is asked for: that takes as long as a small range, and needs no disk. Rows that are replaced
+meanwhile stay in memory, so a backup ends with its connection, or when its client stops asking.
+"""
+
+cdef enum:
+    BACKUP_PIECE_BYTES = 65536
+    HOLDS_RESERVED = 4  # of TREE_HOLDS, for the node's own snapshots, which must always be able to begin
+
+cdef uint64_t BACKUP_IDLE_US = 60000000
+
+
+cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
+    """Release the version that a client was reading, if there is one."""
+    if client.backup == NULL:
+        return
+    snapshot_end(client.backup)
+    client.backup = NULL
+    set_timer(&loop.clients, &client.backup_due, 0, 0)
+    begin_reclaiming(loop.snapshots)
+
+
+cdef int answer_backup(Loop *loop, Request *request, uint64_t offset) except -1 nogil:
+    """Answer with the piece at an offset. Pieces are read in order from 0, and an empty one ends the backup."""
+    cdef Client *client = <Client *>request.owner
+    cdef sink *out = new_answer(loop)
+    cdef uint64_t now = clock_microseconds()
+    if request.callback != client_request_answered or client.closed:
+        return refuse_query(loop, request, OUTCOME_REFUSED)
+    if offset == 0:
+        end_backup(loop, client)
+        if forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
+            return refuse_query(loop, request, OUTCOME_OVERLOADED)
+        client.backup = snapshot_begin(loop.store)
+    if client.backup == NULL or offset != client.backup.written:
+        return refuse_query(loop, request, OUTCOME_REFUSED)
+    set_timer(&loop.clients, &client.backup_due, now + BACKUP_IDLE_US, now)
+    if sink_grow(out, BACKUP_PIECE_BYTES) == NULL:
+        return refuse_for_memory(loop, request)
+    out.length = <size_t>snapshot_read(client.backup, out.bytes, BACKUP_PIECE_BYTES)
+    if out.length == 0:
+        end_backup(loop, client)
+    return answer_bytes(loop, request, out)
