@@ -92,6 +92,20 @@ def test_status_says_how_to_repair_a_member_that_lost_its_disk(tmp_path: Path) -
         wiped.wait_ready(30)
 
 
+@pytest.mark.slow
+def test_status_fails_for_a_member_that_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The member comes back at an address that the leader does not know."""
+    monkeypatch.setattr("quorate.cli.status.SILENT_SECONDS", 0.0)
+    with Cluster() as cluster:
+        leader = cluster.leader()
+        lost = next(node for node in cluster.nodes.values() if node is not leader)
+        lost.stop()
+        members = {name: f"unix:{tmp_path}/{name}" for name in cluster.nodes}
+        with quorate.Node(lost.name, members=members, listen="127.0.0.1:0", durability="memory") as moved:
+            shown = run(f"quorate://{leader.address},{moved.address}", "status", "--timeout", "2", code=1)
+        assert f"{lost.name}: cut off from the leader" in shown.stdout
+
+
 def test_status_prints_prometheus_metrics(cluster: ProcessCluster) -> None:
     text = run(cluster.url, "status", "--prometheus").stdout
     for node in "abc":

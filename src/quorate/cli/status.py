@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["look", "status"]
 
 ASKED_AT_ONCE: Final = 16
+SILENT_SECONDS: Final = 5.0
 
 
 @click.command()
@@ -36,7 +37,7 @@ def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> 
     """Show every member of the cluster: role, term, progress, disk latency.
 
     Exit codes: 0 all members work and one leads; 1 there is no leader, or a member does not answer, has lost its data,
-    has a full disk or knows no leader.
+    has a full disk or is cut off from the leader.
     """
     if is_service_url(url):
         _show_service(url, timeout, prometheus=prometheus, as_json=as_json)
@@ -51,12 +52,27 @@ def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> 
     else:
         _show(found)
     led = any(each.get("role") == "leader" for each in found)
-    raise SystemExit(0 if led and all(map(_works, found)) else 1)
+    raise SystemExit(0 if led and all(map(_works, found)) and not _cut_off(found) else 1)
 
 
 def _works(member: dict[str, Any]) -> bool:
-    """Whether a member answers and takes part in the cluster."""
-    return bool(member.get("leader")) and not member.get("trouble") and not member["disk"].get("full")
+    """Whether a member answers, has its data and can write."""
+    return "term" in member and not member.get("trouble") and not member["disk"].get("full")
+
+
+def _cut_off(members: list[dict[str, Any]]) -> list[str]:
+    """Return the names of members that seem to work, but that the leader has not heard from for long."""
+    silent = {
+        name
+        for member in members
+        for name, follower in member.get("followers", {}).items()
+        if follower["silent"] is None or follower["silent"] > SILENT_SECONDS
+    }
+    return [
+        member["name"]
+        for member in filter(_works, members)
+        if member["name"] in silent and not member["leader"] and member["uptime"] > SILENT_SECONDS
+    ]
 
 
 def _reasons(found: list[dict[str, Any]]) -> str:
@@ -193,10 +209,8 @@ def _show(found: list[dict[str, Any]]) -> None:
             out.print(f"{visible(each['name'])}: no disk space")
     if not any(each.get("role") == "leader" for each in found):
         out.print("no leader; a majority of the members must run and reach each other")
-        return
-    for each in found:
-        if "term" in each and not each["leader"] and not each.get("trouble"):
-            out.print(f"{visible(each['name'])}: knows no leader; check that it is a member and reaches the others")
+    for name in _cut_off(found):
+        out.print(f"{visible(name)}: cut off from the leader; check the network and the addresses of the members")
 
 
 def _age(seconds: float) -> str:
