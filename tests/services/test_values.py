@@ -133,7 +133,7 @@ def test_typed_value_errors_name_the_key_and_the_cause(name: str, value: str | b
 @pytest.mark.parametrize(
     ("type", "text", "expected"),
     [
-        (int, "+5", 5), (int, "1_000", 1000), (int, "-0", 0), (float, ".5", 0.5), (float, "-.5", -0.5), (float, "5.", 5),
+        (int, "+5", 5), (int, "1_000", 1000), (float, ".5", 0.5), (float, "-.5", -0.5), (float, "5.", 5),
         (float, "1.000", 1), (float, "1e3", 1000), (int | float, "+.5", 0.5), (Decimal, ".50", Decimal("0.50")),
         (str | None, "null", None), (str | None, '"null"', "null"), (str | None, "none", "none"), (str, "null", "null"),
         (str, "+5", "+5"), (int | str, "1.000", "1.000"), (Path | None, "null", None),

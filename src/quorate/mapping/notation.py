@@ -1,7 +1,7 @@
 """Numbers, times and paths as people write them, turned into the notation that msgspec reads.
 
-A value is rewritten only if it has one meaning for its type. Otherwise the error shows what to write. This file does not
-import msgspec, which still checks every value.
+A value is rewritten only if it has one meaning for its type. Otherwise the error shows what to write. This file does
+not import msgspec, which still checks every value.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, Protocol, Union
 
+from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping.notation import advice, construct, rewritten
 from quorate.mapping.text import AMBIGUOUS, plain, text_of
@@ -59,7 +60,8 @@ def shape_of(type: Any) -> Shape:
     if type is None or type is dict:
         return Plain()
     try:
-        import msgspec
+        with lazy_import():
+            import msgspec
     except ImportError:
         raise ConfigError("mapping(type=...) needs msgspec: pip install msgspec") from None
     if _fields(type) is None and typing.get_origin(type) is not dict:

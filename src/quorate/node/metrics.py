@@ -9,6 +9,7 @@ import importlib.util
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError
 from quorate.version import __version__
 
@@ -70,7 +71,8 @@ def metrics_text(statuses: Sequence[Mapping[str, Any]]) -> bytes:
     True
     """
     try:
-        from prometheus_client import CollectorRegistry, generate_latest
+        with lazy_import():
+            from prometheus_client import CollectorRegistry, generate_latest
     except ImportError:
         raise ConfigError(MISSING) from None
     registry = CollectorRegistry(auto_describe=False)
@@ -85,7 +87,8 @@ class _Collector:
         self.statuses = statuses
 
     def collect(self) -> Iterator[Any]:
-        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+        with lazy_import():
+            from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
         def gauge(name: str, meaning: str, *labels: str) -> Any:
             return GaugeMetricFamily(f"quorate_{name}", meaning, labels=["node", *labels])

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate.engine.imports import lazy_import
 from quorate.errors import InvalidArgument
 from quorate.mapping.scripts import Runner
 
@@ -66,7 +67,8 @@ class HTTPCheck(Check):
             )
 
     def probe(self, address: str, port: int) -> Callable[[], Any]:
-        import http.client  # most programs that use the client have no such check
+        with lazy_import():
+            import http.client  # most programs that use the client have no such check
 
         def ask() -> None:
             connection = http.client.HTTPConnection(address, port, timeout=self.timeout)
