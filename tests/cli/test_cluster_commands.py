@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 import quorate
 from cli.running import Command
-from node.clusters import Cluster, until
+from node.clusters import Cluster, free_sockets, until
 from quorate.cli import main
 from quorate.cli.status import _age
 from quorate.testing import ProcessCluster
@@ -101,7 +101,9 @@ def test_status_fails_for_a_member_that_is_cut_off(tmp_path: Path, monkeypatch: 
         lost = next(node for node in cluster.nodes.values() if node is not leader)
         lost.stop()
         members = {name: f"unix:{tmp_path}/{name}" for name in cluster.nodes}
-        with quorate.Node(lost.name, members=members, listen="127.0.0.1:0", durability="memory") as moved:
+        [listener] = free_sockets(1)
+        members[lost.name] = f"127.0.0.1:{listener.getsockname()[1]}"
+        with quorate.Node(lost.name, members=members, listen=listener, durability="memory") as moved:
             shown = run(f"quorate://{leader.address},{moved.address}", "status", "--timeout", "2", code=1)
         assert f"{lost.name}: cut off from the leader" in shown.stdout
 
