@@ -19,9 +19,7 @@ SOURCES = sorted(path for name in ("api", "mapping", "recipes", "services") for 
 CLIENT = PACKAGE / "api" / "client.py"
 CLIENT_SOURCE = PACKAGE / "api" / "aio_client.py"
 MARK = "# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.\n"
-CLIENT_HEAD = (
-    '"""The client for threads. Generated from aio_client.py by tools/sync_faces.py. Do not edit."""\n\n'
-)
+CLIENT_HEAD = '"""The client for threads. Generated from aio_client.py by tools/sync_faces.py. Do not edit."""\n\n'
 
 RULES = [
     (r"(?m)^( *)\S.*# threads: (.*)$", r"\1\2"),

@@ -157,13 +157,20 @@ class EmptyRing(QuorateError, LookupError):
 class CallFailed(QuorateError):
     """The called component raised an error. ``type`` is the name of the exception and ``text`` its message.
 
-    What the component did before the error is not undone.
+    The writes of an idempotent call are dropped. Nothing else that the component did before the error is undone.
     """
+
+    _declared: bytes = b""  # the encoded exception, if its class is declared with @app.error
 
     def __init__(self, message: str, *, type: str = "", text: str = "") -> None:
         super().__init__(message)
         self.type = type
         self.text = text
+
+    @property
+    def original(self) -> CallFailed:
+        """The failure of the innermost nested call that led to this one, or else this one itself."""
+        return self.__cause__.original if isinstance(self.__cause__, CallFailed) else self
 
 
 class NodeFailed(QuorateError):

@@ -16,7 +16,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -28,13 +27,18 @@ from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.problems import Problems
-from quorate.app.hosting.task_pool import TaskPool
+from quorate.app.hosting.tasks import Tasks
+from quorate.app.hosting.turns import Facilities
+from quorate.app.model.clock import Clock
+from quorate.app.model.context import Runtime
 from quorate.app.model.slots import Slot
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.cluster import ClusterStore
+from quorate.app.state.key import Storage
 from quorate.app.transport.deadlines import Deadlines
-from quorate.app.transport.peers import MovedTo
+from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, Failure, HandOver, Message, Reply
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.testing.flows import Cancelled, FlowClient, FlowRig, FlowTask
@@ -131,12 +135,12 @@ class Process:
     async def _live(self) -> None:
         app = self.simulation.app
         self.watcher = TableWatcher(self.client)
-        task_pool = TaskPool()
-        running: Any = SimpleNamespace(
-            threads=None, provide=lambda definition, component: None, task_pool=task_pool,
-            deadlines=Deadlines(task_pool.loop), problems=Problems(app.definitions),
-        )  # fmt: skip
-        self.host = Host(running, self.client, app.definitions)
+        clock = Clock()
+        clock.now = self.loop.time
+        runtime = Runtime(app.extensions, self.loop, None, clock, None)
+        facilities = Facilities(runtime, Tasks(), Deadlines(self.loop), Problems())
+        storage = Storage(ClusterStore(self.client), clock, None)
+        self.host = Host(app.definitions, facilities, storage, None, lambda definition, component: None)
         offers = {definition.name: definition.offer() for definition in app.definitions.values()}
         worker = Worker(
             self.name, f"sim:{self.name}", f"node of {self.name}", offers=offers, takes_over=not self.is_old

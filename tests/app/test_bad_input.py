@@ -120,9 +120,7 @@ def test_arguments_and_keys_of_a_wrong_type_are_named(remote: bool) -> None:
             _ = victim.total
         with pytest.raises(CallFailed, match=r"Victim 'anna': unencodable\(\) raised TypeError"):
             await victim.unencodable()
-        with pytest.raises(
-            InvalidArgument, match=r"Victim\.mistyped\(\) returned .*correct the method or its annotation"
-        ):
+        with pytest.raises(CallFailed, match=r"Victim\.mistyped\(\) returned .*correct the method or its annotation"):
             await victim.mistyped()
 
     play(app, scenario, remote=remote)

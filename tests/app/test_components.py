@@ -29,10 +29,9 @@ from quorate import (
     Unreachable,
 )
 from quorate.app.admin import operations
+from quorate.app.calling import reference
 from quorate.app.hosting import host
-from quorate.app.model import definition
 from quorate.app.placement import membership
-from quorate.app.state.view import State
 from quorate.app.transport.wire import Call, Message
 
 
@@ -511,28 +510,16 @@ class Savings(q.Component[str]):
         deposits.append(cents)
         total = await self.state.get(int, default=0) + cents
         await self.state.put(total)
-        if len(deposits) == 1 and cents == 7:
-            asyncio.get_running_loop().call_soon(cut)
-            await asyncio.sleep(60)
+        if len(deposits) == 1:
+            cut()
         return total
 
 
-def test_idempotent_call_is_sent_again_and_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    finish = State.finish
-
-    async def finish_and_lose_the_answer(state: State, value: bytes, left_seconds: float) -> None:
-        await finish(state, value, left_seconds)
-        if len(deposits) == 1:
-            cut()
-
+def test_idempotent_call_is_sent_again_and_takes_effect_once() -> None:
     async def scenario() -> None:
-        assert await Savings.at("anna").deposit(7) == 7, "it was cut off before it had stored anything"
-        assert deposits == [7, 7]
-        deposits.clear()
-        monkeypatch.setattr(State, "finish", finish_and_lose_the_answer)
-        assert await Savings.at("anna").deposit(5) == 12, "it was cut off before its caller had the answer"
-        assert deposits == [5], "the stored result was the answer"
-        assert await Savings.at("anna").deposit(1) == 13
+        assert await Savings.at("anna").deposit(7) == 7
+        assert deposits == [7], "the call went on without its caller, and its stored result was the answer"
+        assert await Savings.at("anna").deposit(1) == 8
 
     deposits.clear()
     play(app_once, scenario)
@@ -665,6 +652,7 @@ def test_slow_reader_does_not_delay_other_callers() -> None:
             (peer,) = slow.caller._peers._peers.values()
             assert peer.channel is not None
             assert peer.channel._transport is not None
+            slow.caller._peers._ticker.cancel()  # it would replace the silent connection
             peer.channel._transport.pause_reading()
             loads = [asyncio.ensure_future(Store.at(number, timeout=30).load()) for number in range(80)]
             async with app.connect(client):
@@ -672,10 +660,7 @@ def test_slow_reader_does_not_delay_other_callers() -> None:
                     assert await Store.at(number, timeout=10).ping() == "pong"
             assert not any(load.done() for load in loads)
             peer.channel._transport.resume_reading()
-            outcomes = await asyncio.gather(*loads, return_exceptions=True)
-            refused = [outcome for outcome in outcomes if not isinstance(outcome, bytes)]
-            assert 0 < len(refused) < 80
-            assert all(isinstance(outcome, Overloaded) and "does not keep up" in str(outcome) for outcome in refused)
+            assert await asyncio.gather(*loads) == [b"x" * 1_000_000] * 80
 
     asyncio.run(asyncio.wait_for(main(), 60))
 
@@ -858,15 +843,15 @@ def test_reference_is_complete_in_every_thread(monkeypatch: pytest.MonkeyPatch) 
         async def show(self, text: str) -> str:
             return text
 
-    remote = definition._remote_method
+    remote = reference._remote_method
 
     def remote_beside(method: Any) -> Any:
-        monkeypatch.setattr(definition, "_remote_method", remote)
+        monkeypatch.setattr(reference, "_remote_method", remote)
         assert callable(Mirror.at("b").show)  # what the other thread does meanwhile
         return remote(method)
 
     async def scenario() -> None:
-        monkeypatch.setattr(definition, "_remote_method", remote_beside)
+        monkeypatch.setattr(reference, "_remote_method", remote_beside)
         assert await Mirror.at("a").show("text") == "text"
 
     play(app, scenario)

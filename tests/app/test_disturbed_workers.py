@@ -21,7 +21,7 @@ from app.shop import Cart, app
 from app.test_workers import KEYS, spread
 from quorate import ConfigError, Indeterminate, Moved, Overloaded, QuorateError
 from quorate.app.admin import operations
-from quorate.app.hosting import activation
+from quorate.app.hosting import activation, host
 from quorate.app.placement import membership
 from quorate.testing import ProcessCluster
 
@@ -108,7 +108,7 @@ def test_paused_worker_loses_its_keys_and_cannot_write_when_it_wakes(url: str, s
 
 def test_call_that_continues_after_its_key_moved_cannot_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", 0.05)
-    monkeypatch.setattr(activation, "CANCEL_SECONDS", 0.05)
+    monkeypatch.setattr(host, "CANCEL_SECONDS", 0.05)
     app = q.App("stubborn")
     begun, go_on = asyncio.Event(), asyncio.Event()
     late: list[str] = []

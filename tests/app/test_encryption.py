@@ -17,9 +17,10 @@ import quorate.aio
 import quorate.app as q
 from node.secret_files import quorate_secret
 from quorate import AccessDenied, ConfigError
+from quorate.app.placement import certificates
+from quorate.app.placement.certificates import new_certificate
 from quorate.app.placement.table import CERTIFICATES, WORKERS, Table
-from quorate.app.transport import encryption
-from quorate.app.transport.encryption import Encryption, new_certificate
+from quorate.app.transport.encryption import Encryption
 from quorate.cli import main as cli
 
 ARGUMENT = b"the argument that nobody may read"
@@ -108,7 +109,7 @@ def test_peers_without_the_certificate_are_refused() -> None:
             anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
             table = Table()
             table.certificates[1] = new_certificate(1)
-            stranger = Encryption(table).connecting
+            stranger = Encryption(table.certificates).connecting
             with pytest.raises(ssl.SSLCertVerificationError):
                 await first_bytes(stranger)
             stranger.verify_mode = ssl.CERT_NONE
@@ -187,7 +188,7 @@ def test_different_encryption_settings_are_explained() -> None:
 
 
 def test_command_replaces_the_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(encryption, "OVERLAP_SECONDS", 0.0)
+    monkeypatch.setattr(certificates, "OVERLAP_SECONDS", 0.0)
 
     async def main() -> None:
         app, Mirror = mirror(True)
@@ -211,7 +212,7 @@ def test_command_replaces_the_certificate(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_certificate_can_be_replaced_during_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(encryption, "OVERLAP_SECONDS", 0.2)
+    monkeypatch.setattr(certificates, "OVERLAP_SECONDS", 0.2)
 
     async def main() -> None:
         app, Mirror = mirror(True)

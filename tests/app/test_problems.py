@@ -12,7 +12,7 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from quorate import CallFailed
-from quorate.app.hosting import host, problems, reminders
+from quorate.app.hosting import agenda, host, problems
 from quorate.app.hosting.problems import KEPT_MAX, Problem, read_problems
 from quorate.app.jobs.schedule import Every, Policy, Record, advance
 
@@ -71,7 +71,7 @@ async def report() -> None:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "RESTART_SECONDS", 0.01)
-    monkeypatch.setattr(reminders, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     broken.clear()
 

@@ -18,7 +18,7 @@ from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
-from quorate.app.hosting import host, reminders
+from quorate.app.hosting import agenda, host
 
 app = q.App("reminders")
 story: list[str] = []
@@ -55,7 +55,7 @@ class Deaf(q.Component[str]):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
-    monkeypatch.setattr(reminders, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)
     story.clear()
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from app.simulation import Process, Simulation, run
 from quorate.api import op
-from quorate.app.state import view as state
+from quorate.app.state import cluster
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -134,7 +134,7 @@ def test_writes_without_a_fence_are_found(monkeypatch: pytest.MonkeyPatch) -> No
         def __eq__(self, other: object) -> Any:
             return op.missing("nothing")
 
-    monkeypatch.setattr(state, "op", Unfenced())
+    monkeypatch.setattr(cluster, "op", Unfenced())
     assert finds_error("was written in epoch")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import functools
 import sqlite3
 import time
@@ -16,6 +17,7 @@ import pytest
 import quorate.aio
 from app.shop import Cart, Ledger, app
 from quorate import CallFailed, Indeterminate, Moved
+from quorate.app.hosting.dispatcher import RemoteDispatcher
 from quorate.app.placement.plan import Decisions, Placer
 from quorate.app.placement.table import Table
 from quorate.app.transport.deadlines import Deadlines
@@ -122,7 +124,8 @@ def test_own_database_refuses_the_epochs_of_former_owners(
             workers[0].resume()
             workers[1].kill()
             await asyncio.gather(*adding)
-        rows = dict(sqlite3.connect(tmp_path / "ledger").execute("SELECT key, total FROM ledger"))
+        with contextlib.closing(sqlite3.connect(tmp_path / "ledger")) as database:
+            rows = dict(database.execute("SELECT key, total FROM ledger"))
         for key, total in rows.items():
             assert acknowledged[key] <= total <= acknowledged[key] + unknown[key], key
         assert len(rows) == 20
@@ -187,7 +190,8 @@ def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happen
         unused: Any = None
         loop = asyncio.get_running_loop()
         server, peers = (
-            Server("shop", b"secret", unused, unused), Peers("shop", "caller", b"secret", Deadlines(loop)),
+            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, unused, connection)),
+            Peers("shop", "caller", b"secret", Deadlines(loop)),
         )  # fmt: skip
         opening = asyncio.ensure_future(peers.connect("w1", await server.start("127.0.0.1:0")))
         while not server._connections:

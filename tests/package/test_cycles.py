@@ -14,6 +14,7 @@ IMPORT = re.compile(r"^(?:from (\.*)([\w.]*) c?import (\([^)]*\)|.*)|c?import ([
 TYPE_IMPORTS = re.compile(r"^if TYPE_CHECKING:.*\n((?: +.*\n|\n)+)", re.MULTILINE)
 WITHOUT_TYPE_CYCLES = (
     "api",
+    "app",
     "cli",
     "client",
     "engine",
@@ -65,6 +66,17 @@ def test_modules_have_no_import_cycle() -> None:
 @pytest.mark.parametrize("package", WITHOUT_TYPE_CYCLES)
 def test_annotations_need_no_import_cycle(package: str) -> None:
     assert find_cycle(SOURCE / "quorate" / package, with_types=True) == []
+
+
+def test_folders_of_the_framework_use_only_those_below_them() -> None:
+    folders = ["model", "transport", "state", "placement", "calling", "hosting", "jobs", "admin"]
+
+    def level(module: str) -> int:
+        folder = module.removeprefix("quorate.app.").partition(".")[0]
+        return folders.index(folder) if folder in folders else len(folders)
+
+    graph = import_graph(SOURCE / "quorate" / "app", with_types=True)
+    assert [(name, other) for name, imported in graph.items() for other in imported if level(other) > level(name)] == []
 
 
 def test_import_cycle_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

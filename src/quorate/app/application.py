@@ -7,20 +7,22 @@ import os
 import re
 import socket
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, Literal, ParamSpec, TypeVar, final, overload
+from typing import Any, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate.app.hosting.topics import Subscription
 from quorate.app.jobs.component import Job, Record, create_job, define_jobs
 from quorate.app.jobs.schedule import Cron, Every, Missed, Overlap, Policy, Schedule
+from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
-from quorate.app.model.definition import Definition
+from quorate.app.model.definition import Declarer, Definition, StateMode
+from quorate.app.model.extensions import Extensions, Middleware
 from quorate.app.model.methods import Method, cast
 from quorate.app.model.slots import Declaration
+from quorate.app.model.topics import Subscription
+from quorate.app.placement.certificates import replace_certificate
 from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, check_labels
-from quorate.app.state.view import Storage
+from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.transport.encryption import replace_certificate
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member
@@ -29,6 +31,8 @@ __all__ = ["App"]
 
 P = ParamSpec("P")
 C = TypeVar("C", bound=type[Component[Any]])
+E = TypeVar("E", bound=type[Exception])
+M = TypeVar("M", bound=Middleware)
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -61,11 +65,13 @@ class App:
     def __init__(self, name: str, *, encrypt: bool | None = None) -> None:
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
             raise ConfigError(f"invalid app name {name!r}: use 1 to 64 letters, digits, '-', '_' and '.'")
-        self.name: Final = name
-        self.encrypt: Final = encrypt
-        self.definitions: Final[dict[str, Definition]] = {}
-        self.subscriptions: Final[list[Subscription]] = []
-        self.jobs: Final[dict[str, Job]] = {}
+        self.name = name
+        self.encrypt = encrypt
+        self.definitions: dict[str, Definition] = {}
+        self.subscriptions: list[Subscription] = []
+        self.jobs: dict[str, Job] = {}
+        self.extensions = Extensions()
+        self._declarer = Declarer(name, self.extensions, lambda: self.running.runtime)
         self._running: list[Running] = []
 
     # Declaring
@@ -83,30 +89,34 @@ class App:
         self,
         *,
         slots: int = 256,
-        passivate: float = 600.0,
-        state: Storage = "store",
+        passivate: Duration = 600.0,
+        state: StateMode = "store",
         max_active: int = 100_000,
         where: Sequence[str] = (),
+        pipeline: bool = False,
     ) -> Callable[[C], C]: ...
     def sharded(
         self,
         cls: Any = None,
         *,
         slots: int = 256,
-        passivate: float = 600.0,
-        state: Storage = "store",
+        passivate: Duration = 600.0,
+        state: StateMode = "store",
         max_active: int = 100_000,
         where: Sequence[str] = (),
+        pipeline: bool = False,
     ) -> Any:
         """Declare a component with one activation for each key. Its keys are spread over ``slots``, and workers own
         slots.
 
         * ``slots``: a few times the highest number of workers that you expect. It cannot be changed later.
         * ``passivate``: seconds after which an idle key is deactivated.
-        * ``state``: "store" keeps ``self.state`` in the cluster; "memory" and "own" do not have it.
+        * ``state``: "store" keeps ``self.state`` in the app's store, and "memory" in the worker; "own" has none.
         * ``max_active``: how many keys one worker keeps active. Beyond it, the keys that are idle for longest are
           deactivated.
         * ``where``: labels that a worker needs to own slots.
+        * ``pipeline``: the next idempotent call of a key starts while the previous commit is under way, and commits are
+          merged. Replies and nested calls wait until what they saw is durable; effects outside Quorate cannot.
         """
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
@@ -114,8 +124,8 @@ class App:
         def decorate(cls: C) -> C:
             self._define(
                 Definition(
-                    self, cls, Declaration("sharded", slots), passivate=passivate, state=state, max_active=max_active,
-                    where=check_labels(where),
+                    self._declarer, cls, Declaration("sharded", slots), passivate=passivate, state=state,
+                    max_active=max_active, where=check_labels(where), pipeline=pipeline,
                 )
             )  # fmt: skip
             return cls
@@ -130,7 +140,7 @@ class App:
         """Declare a component with one activation in the whole app."""
         if cls is None:
             return self.singleton
-        self._define(Definition(self, cls, Declaration("singleton")))
+        self._define(Definition(self._declarer, cls, Declaration("singleton")))
         return cls
 
     @overload
@@ -143,10 +153,23 @@ class App:
             raise ConfigError(f"invalid per={per!r}: expected 'node' or 'worker'")
 
         def decorate(cls: C) -> C:
-            self._define(Definition(self, cls, Declaration(f"daemon per {per}")))
+            self._define(Definition(self._declarer, cls, Declaration(f"daemon per {per}")))
             return cls
 
         return decorate if cls is None else decorate(cls)
+
+    def error(self, cls: E, /) -> E:
+        """Declare an exception that reaches callers as itself, with its attributes. Workers do not log it."""
+        self.extensions.exceptions.declare(cls)
+        return cls
+
+    def middleware(self, function: M, /) -> M:
+        """Declare ``async def function(call, proceed)``, which runs around calls, messages, reminders and jobs.
+
+        It returns ``await proceed()``, or raises to refuse the call. The first middleware is the outermost.
+        """
+        self.extensions.middleware.append(function)
+        return function
 
     def on(
         self, topic: str
@@ -155,7 +178,9 @@ class App:
         with a prefix: ``@app.on("prices/*")``."""
 
         def decorate(function: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
-            self.subscriptions.append(Subscription(topic, Method(f"on {topic}", function.__name__, cast(function))))
+            self.subscriptions.append(
+                Subscription(topic, Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec))
+            )
             return function
 
         return decorate
@@ -202,7 +227,7 @@ class App:
             if job.name in self.jobs:
                 raise ConfigError(f"the app {self.name} has a job {job.name} already: give one of them another name")
             if not self.jobs:
-                self._define(define_jobs(self))
+                self._define(define_jobs(self._declarer))
             self.jobs[job.name] = job
             return function
 
@@ -239,6 +264,7 @@ class App:
         provide: Iterable[object] = (),
         ttl: float | None = None,
         stop_seconds: float = 30.0,
+        store: str | StateStore | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``. The default URL is in QUORATE_URL.
 
@@ -253,12 +279,13 @@ class App:
         * ``ttl``: seconds without contact after which the cluster gives the worker's slots to others. The default is 5,
           or the shortest lease that the service behind the URL accepts.
         * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots.
+        * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
         worker = Worker(name, "", node or socket.gethostname(), zone, weight, check_labels(labels))
         return Running(
             self, target, worker=worker, listen=listen, advertise=advertise, provide=provide, ttl=ttl,
-            stop_seconds=stop_seconds,
+            stop_seconds=stop_seconds, store=store,
         )  # fmt: skip
 
     def connect(self, target: Target = None) -> Running:
@@ -299,17 +326,7 @@ class App:
     def _nearest(self) -> Running:
         """Return the newest running app in this thread's event loop, or else the newest of all."""
         loop = asyncio._get_running_loop()
-        return next(
-            (running for running in reversed(self._running) if running.task_pool.loop is loop), self._running[-1]
-        )
-
-    def entered(self, running: Running) -> None:
-        """Register a running app."""
-        self._running.append(running)
-
-    def left(self, running: Running) -> None:
-        """Remove an app that has stopped."""
-        self._running.remove(running)
+        return next((running for running in reversed(self._running) if running.runtime.loop is loop), self._running[-1])
 
     def __repr__(self) -> str:
         return f"<App {self.name}: {', '.join(self.definitions) or 'no components'}>"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import socket
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
@@ -19,27 +20,34 @@ from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
+from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.host import Host
-from quorate.app.hosting.problems import Problems
-from quorate.app.hosting.reminders import Reminders
-from quorate.app.hosting.task_pool import TaskPool
+from quorate.app.hosting.neighbor import watch_neighbor
+from quorate.app.hosting.problems import PROBLEMS, Problems
+from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
-from quorate.app.jobs.component import Clock
+from quorate.app.hosting.turns import Facilities
+from quorate.app.jobs.component import Job, Scheduler
+from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
+from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
+from quorate.app.model.extensions import Extensions
+from quorate.app.model.topics import Subscription
+from quorate.app.placement.certificates import load_encryption, uses_secret
+from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import Worker
+from quorate.app.placement.table import FORMAT, Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.binding import open_store
+from quorate.app.state.cluster import ClusterStore
+from quorate.app.state.key import Storage
+from quorate.app.state.store import StateStore
 from quorate.app.transport.addresses import advertised_address, find_hosts, find_own_host, is_any_host
 from quorate.app.transport.deadlines import Deadlines
-from quorate.app.transport.encryption import load_encryption, uses_secret
 from quorate.app.transport.peers import Peer, Peers
-from quorate.app.transport.server import Dispatcher, Server
-from quorate.app.transport.wire import as_received
+from quorate.app.transport.server import Server
 from quorate.errors import ConfigError
-
-if TYPE_CHECKING:
-    from quorate.app.application import App
 
 __all__ = ["Running", "Target"]
 
@@ -51,13 +59,25 @@ TTL_SECONDS: Final = 5.0
 """After which a silent worker loses its slots, unless the service behind the client keeps sessions for longer."""
 
 
+class Blueprint(Protocol):
+    """What a running app needs of its :class:`App`."""
+
+    name: str
+    encrypt: bool | None
+    extensions: Extensions
+    definitions: dict[str, Definition]
+    subscriptions: list[Subscription]
+    jobs: dict[str, Job]
+    _running: list[Running]
+
+
 @final
 class Running:
     """The result of ``app.run()`` and ``app.connect()``. Enter it with ``async with``."""
 
     def __init__(
         self,
-        app: App,
+        app: Blueprint,
         target: Target,
         *,
         worker: Worker | None,
@@ -66,11 +86,13 @@ class Running:
         provide: Iterable[object] = (),
         ttl: float | None = None,
         stop_seconds: float = 30.0,
+        store: str | StateStore | None = None,
     ) -> None:
         self.app: Final = app
         self.process: Final = os.getpid()
-        self.threads: Final = ThreadPoolExecutor(THREADS, thread_name_prefix=f"{app.name}-handler")
-        """Threads for methods that are not coroutine functions."""
+        self.clock = Clock()
+        """A test may replace it before it enters."""
+        self._store = store
         self._target = target
         self._worker = worker
         self._listen = listen
@@ -81,17 +103,17 @@ class Running:
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
         self.membership: Membership | None = None
-        self.clock: Clock | None = None
+        self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
 
     # Start and stop
 
     async def __aenter__(self) -> Running:
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(self.threads.shutdown, wait=False)
-            self.task_pool = TaskPool()
-            stack.callback(self.task_pool.close)
-            self.deadlines = Deadlines(self.task_pool.loop)
+            loop = asyncio.get_running_loop()
+            threads = ThreadPoolExecutor(THREADS, thread_name_prefix=f"{self.app.name}-handler")
+            stack.callback(threads.shutdown, wait=False)
+            self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
             self.client = client.namespace(f".quorate/app/{self.app.name}/")
             secret = await self._secret()
@@ -103,7 +125,8 @@ class Running:
                 encryption = await load_encryption(self.client, self.watcher)
             peers = Peers(self.app.name, f"{socket.gethostname()} {os.getpid()}", secret, self.deadlines, encryption)
             stack.callback(peers.close)
-            self.caller = Caller(os.urandom(8).hex(), self.watcher, peers)
+            self.caller = Caller(self.watcher, peers, self.app.extensions)
+            self.runtime = Runtime(self.app.extensions, loop, threads, self.clock, self.caller.reference)
             stack.callback(
                 self.caller.end,
                 f"the app {self.app.name} does not run in this process any more: call at() again inside `async with "
@@ -111,8 +134,8 @@ class Running:
             )
             if self._worker is not None:
                 await self._serve(self._worker, secret, peers, stack)
-            self.app.entered(self)
-            stack.callback(self.app.left, self)
+            self.app._running.append(self)
+            stack.callback(self.app._running.remove, self)
             self._stack = stack.pop_all()
         return self
 
@@ -135,15 +158,34 @@ class Running:
         return row.value
 
     async def _serve(self, worker: Worker, secret: bytes, peers: Peers, stack: contextlib.AsyncExitStack) -> None:
-        definitions = self.app.definitions
+        definitions, table = self.app.definitions, self.watcher.table
+        declarations = {definition.name: definition.declaration for definition in definitions.values()}
+        binding = await stack.enter_async_context(
+            open_store(
+                self.client,
+                self.app.name,
+                self._store,
+                has_run=bool(table.declarations),
+                declarations=declarations | table.declarations,
+            )
+        )
+        self.store = binding.store
+        guard, is_external = FormatGuard(self.client, self.watcher), not isinstance(self.store, ClusterStore)
+        if is_external:
+            await guard.require("store=")
+        tasks, problems = Tasks(), Problems()
+        stack.push_async_callback(tasks.close)
+        facilities = Facilities(self.runtime, tasks, self.deadlines, problems)
+        storage = Storage(self.store, self.clock, guard.require)
+        self.host = host = Host(definitions, facilities, storage, self.caller, self.provide)
+        if self.app.jobs:
+            self.scheduler = Scheduler(host, definitions["jobs"], self.app.jobs)
+            self._provided.append(self.scheduler)
         for definition in definitions.values():
             for name, kind in definition.dependencies.items():
                 self._provide_one(definition.name, name, kind)
-        self.problems = Problems(definitions)
-        self.host = host = Host(self, self.client, definitions)
-        self.reminders = Reminders(self.client, host, self.problems)
-        topics = Topics(self, self.app.subscriptions)
-        server = Server(self.app.name, secret, host, topics, peers.encryption)
+        topics = Topics(self.runtime, self.app.subscriptions)
+        server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
         loop = asyncio.get_running_loop()
         listen, advertise = self._listen, self._advertise
         if listen is None or is_any_host(listen):
@@ -155,25 +197,32 @@ class Running:
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
-            encrypted=peers.encryption is not None, takes_over=True,
+            encrypted=peers.encryption is not None, takes_over=True, format=FORMAT,
         )  # fmt: skip
-        declarations = {definition.name: definition.declaration for definition in definitions.values()}
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if self._ttl is None else self._ttl
         self.membership = Membership(
-            self.client, self.watcher, host, worker, declarations, ttl=ttl, hand_over=self.caller.hand_over
+            self.client,
+            self.watcher,
+            host,
+            worker,
+            declarations,
+            ttl=ttl,
+            hand_over=self.caller.hand_over,
+            excludes_older=is_external,
+            check=binding.check,
         )
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
-        here.channel = Dispatcher(host, topics, lambda message: here.received(as_received(message)), eager=False)
+        here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))
+        stack.callback(dispatcher.leave)
+        stack.push_async_callback(host.stop)
+        tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
-        publish = self.problems.publish(self.membership.write_problems)
-        background = [host.passivate(), self.reminders.read(), topics.handle(), publish]
-        if self.app.jobs:
-            self.clock = Clock(self, definitions["jobs"])
-            background.append(self.clock.run())
+        background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
+        if self.scheduler is not None:
+            background.append(self.scheduler.run())
         for work in background:
-            task = loop.create_task(work)
-            stack.callback(task.cancel)
+            stack.callback(tasks.start(work).cancel)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
@@ -207,7 +256,7 @@ class Running:
 
         Raises Overloaded if one of them has a full queue: publish more slowly.
         """
-        return await self.caller.broadcast(topic, msgspec.msgpack.encode((value,)))
+        return await self.caller.broadcast(topic, self.app.extensions.codec.encode((value,)))
 
     async def health(self) -> dict[str, str]:
         """Return the problems of the components that are active here, by component; empty if there are none.

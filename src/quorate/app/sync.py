@@ -6,12 +6,10 @@ import asyncio
 import threading
 from collections.abc import Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import Any, TypeVar, final
 
+from quorate.app.running import Running
 from quorate.errors import ConfigError
-
-if TYPE_CHECKING:
-    from quorate.app.running import Running
 
 __all__ = ["SyncRunning"]
 

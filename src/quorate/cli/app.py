@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import os
 import sys
 import time
 from collections import Counter
@@ -75,6 +76,10 @@ def app() -> None:
 )
 @click.option("--zone", help="Zone of this machine. The keys of a failed zone are spread over the others.")
 @click.option("--label", "labels", multiple=True, help="Label that components can require. Can be repeated.")
+@click.option(
+    "--store", metavar="URL",
+    help="Where state lives: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
+)  # fmt: skip
 @click.option("--parent", type=int, hidden=True)
 def run(
     target: str,
@@ -86,6 +91,7 @@ def run(
     advertise: str | None,
     zone: str | None,
     labels: tuple[str, ...],
+    store: str | None,
     parent: int | None,
 ) -> None:
     """Run workers of the app APP in MODULE.
@@ -100,6 +106,8 @@ def run(
 
     if parent is not None:
         die_with_parent(parent)
+    if store is not None:  # other processes inherit it this way, so their command lines show no password
+        os.environ["QUORATE_APP_STORE"] = store
     begin(sys.stderr, level="info", form="text")
     if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
@@ -128,7 +136,8 @@ def run(
 def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
     """Show the workers and components of APP, or of all apps, and what fails.
 
-    Activations, reminders and jobs that fail are listed with their last error until they succeed.
+    Activations, reminders, messages and jobs that fail are listed with their last error until they succeed. Interrupted
+    calls and dropped casts are counted.
 
     Exit codes: 0 every slot has an owner; 1 some have none.
     """
@@ -165,10 +174,12 @@ async def _tables(name: str | None, url: str | None, timeout: float) -> dict[str
 
 def _status(name: str, table: Table, problems: dict[str, list[Problem]]) -> dict[str, Any]:
     owned = Counter(claim.worker for claims in table.claims.values() for claim in claims.values())
+    unreachable = {problem.subject for found in problems.values() for problem in found if not problem.component}
     workers = [
         {
             "name": worker.name, "node": worker.node, "zone": worker.zone, "address": worker.address,
-            "labels": list(worker.labels), "slots": owned[worker.name], "state": _state(table, worker.name),
+            "labels": list(worker.labels), "slots": owned[worker.name],
+            "state": "unreachable" if worker.name in unreachable else _state(table, worker.name),
         }
         for worker in sorted(table.workers.values(), key=lambda worker: worker.name)
     ]  # fmt: skip
@@ -343,10 +354,10 @@ def replace_certificate(name: str, url: str | None, timeout: float, as_json: boo
 
     Its processes encrypt their connections with it. It takes ten seconds, and no call fails.
     """
-    from quorate.app.transport import encryption
+    from quorate.app.placement import certificates
 
     async def change(client: aio.Client, table: Table) -> None:
-        await encryption.replace_certificate(client, table, name)
+        await certificates.replace_certificate(client, table, name)
 
     asyncio.run(_changed(name, url, timeout, change))
     _done(as_json, f"new connections of {name} use a new certificate")

@@ -4,37 +4,45 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import itertools
 import os
 import time
 import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from threading import get_ident
-from typing import Any, Final, final
+from typing import Any, Final, NoReturn, final
 
 import msgspec
 
-from quorate.app.hosting.incoming import CREDITS
-from quorate.app.hosting.topics import matches
-from quorate.app.model.context import Context, current
-from quorate.app.model.definition import Reference, add_reference
+from quorate.app.calling.reference import Reference, add_reference, reference_class
+from quorate.app.model.context import MAYBE, CallId, Context, current, fingerprint
+from quorate.app.model.definition import Definition
+from quorate.app.model.extensions import Extensions
+from quorate.app.model.headers import current_headers
 from quorate.app.model.methods import Method
-from quorate.app.model.slots import Claim
+from quorate.app.model.slots import Claim, Slot, place_of
+from quorate.app.model.topics import matches
+from quorate.app.placement.table import FORMAT
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.transport.peers import Answer, MovedTo, Peer, Peers, decode_error
+from quorate.app.transport.failures import MovedTo, decode_error
+from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
-from quorate.app.transport.wire import Call, End, Failure, HandOver, Message, Publish, Reply
+from quorate.app.transport.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.errors import (
     AccessDenied,
     CallCycle,
+    CallFailed,
     ConfigError,
     ConnectionLost,
     Indeterminate,
+    InvalidArgument,
     Moved,
     NotHappened,
     QuorateError,
     RequestTimeout,
     Unreachable,
+    Unsupported,
 )
 
 __all__ = ["Caller"]
@@ -42,6 +50,8 @@ __all__ = ["Caller"]
 MOVED_SECONDS: Final = 0.1
 """How long a caller waits for a new claim of a slot before it tries again."""
 PUBLISH_SECONDS: Final = 5.0
+FORWARD_SECONDS: Final = 30.0
+"""How long a cast waits for the next owner of its slot."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
 
@@ -53,8 +63,11 @@ _callers: Final[weakref.WeakSet[Caller]] = weakref.WeakSet()
 class Caller:
     """Makes the calls of this process."""
 
-    def __init__(self, name: str, watcher: TableWatcher, peers: Peers) -> None:
-        self._name = name  # identifies this process in idempotency keys
+    def __init__(self, watcher: TableWatcher, peers: Peers, extensions: Extensions) -> None:
+        self._name = os.urandom(8).hex()  # see CallId
+        self._extensions = extensions
+        self._observers = extensions.observers
+        self._classes: dict[Definition, type[Reference]] = {}
         self._loop = asyncio.get_running_loop()
         self._thread = get_ident()  # asking for the running loop costs a system call before Python 3.12
         self._watcher = watcher
@@ -82,99 +95,147 @@ class Caller:
 
     # Calls
 
+    def reference(
+        self, definition: Definition, key: bytes, slot: Slot, timeout: float, idempotency_key: str | None = None
+    ) -> Reference:
+        """Return a reference whose calls go through this caller."""
+        cls = self._classes.get(definition) or self._classes.setdefault(definition, reference_class(definition))
+        return cls(definition, self, key, slot, timeout, idempotency_key)
+
     async def call(
-        self,
-        reference: Reference,
-        method: Method,
-        arguments: tuple[Any, ...],
-        named: dict[str, Any],
-        idempotency_key: tuple[str, int, int] | None = None,
+        self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Any:
         """Call a method and return its result. For a cast, return None once it is sent."""
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
         if get_ident() != self._thread:  # for example, a thread that has a connection of its own
-            elsewhere = asyncio.run_coroutine_threadsafe(
-                self.call(reference, method, arguments, named, idempotency_key), self._loop
-            )  # fmt: skip
+            elsewhere = asyncio.run_coroutine_threadsafe(self.call(reference, method, arguments, named), self._loop)
             return await asyncio.wrap_future(elsewhere)
         try:
             data = method.encode_arguments(arguments, named)
-            now = time.monotonic()
-            deadline = now + reference.timeout
-            chain: tuple[str, ...] = ()
+            call = Call(0, method.path, reference.key, reference.slot, 0, reference.timeout, data)
+            if self._observers or current_headers.get():
+                call.extra = Extra(self._extensions.outgoing_headers())
             context = current.get()
+            call_id = _call_id(context, reference, method) if method.is_exactly_once else None
             if context is not None:
-                deadline, chain = self._inherit(context, reference, method, deadline)
-            name, slot = reference.definition.name, reference.slot
-            refusal: QuorateError | None = None
-            successor: Claim | None = None  # newer than the table
-            while True:
-                claim = self._table.claim(name, slot)
-                owner = claim if successor is None else successor
-                if owner is not None and deadline > now:
-                    call = Call(
-                        0, method.path, reference.key, slot, owner.epoch, deadline - now, data, chain, idempotency_key
-                    )  # fmt: skip
-                    try:
-                        peer = self._peers.by_worker.get(owner.worker) or await self._connect(owner.worker)
-                        if method.is_cast:
-                            peer.tell(call)
-                            return None
-                        answer: Answer = None
-                        future = peer.ask(call, deadline)
-                        try:
-                            answer = await future
-                        finally:
-                            if answer is None:
-                                peer.forget(call.id)
-                        if type(answer) is Reply:
-                            return method.decode_result(answer.value)
-                        raise _error_of(call, answer)
-                    except (NotHappened, Indeterminate) as error:
-                        refusal = self._check_retry(method, error, refusal)
-                        successor = None
-                        if isinstance(error, MovedTo) and error.claim.epoch > owner.epoch:
-                            successor = error.claim
-                            now = time.monotonic()
-                            continue
-                now = await self._wait_for_claim(reference, claim, refusal, deadline)
+                await self._inherit(context, reference, method, call)
+            if method.is_exactly_once:
+                if call_id is None:
+                    return method.decode_result(await self._send_numbered(reference, method, call))
+                call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
+                headers = None if call.extra is None else call.extra.headers
+                call.extra = Extra(headers, call_id.expires - time.monotonic(), method.digest(arguments, named))
+            elif reference.idempotency_key is not None and not method.is_read:
+                raise InvalidArgument(
+                    f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)"
+                )
+            value = await self.send(reference, method, call)
+            return None if method.is_cast else method.decode_result(value)
         except QuorateError as error:
-            add_reference(error, reference)
-            raise
+            self._raise(error, reference)
 
-    async def call_once(
-        self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
-    ) -> Any:
-        """Call an idempotent method. The call has a key, so it takes effect once even if it is sent again."""
-        number = next(self._numbers)
-        self._idempotent_calls[number] = None
+    def _raise(self, error: QuorateError, reference: Reference) -> NoReturn:
+        """Raise the error of a call, or the declared exception that it carries."""
+        add_reference(error, reference)
+        declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
+        if declared is not None:
+            raise declared from error
+        raise error
+
+    async def _send_numbered(self, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
+        """Send an idempotent call that only this process can repeat."""
+        name, number, in_flight = self._name, next(self._numbers), self._idempotent_calls
+        in_flight[number] = None
+        call.idempotency_key = (name, number, next(iter(in_flight)))
         try:
-            return await self.call(
-                reference, method, arguments, named, (self._name, number, next(iter(self._idempotent_calls)))
-            )
+            return await self.send(reference, method, call)
+        except (asyncio.CancelledError, Indeterminate):
+            # The call may still be running. Later calls must not declare it answered, or its nested calls would be
+            # refused as late copies. So they use another name.
+            if name == self._name:
+                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
+            raise
         finally:
-            del self._idempotent_calls[number]
+            del in_flight[number]
 
-    def _inherit(
-        self, context: Context, reference: Reference, method: Method, deadline: float
-    ) -> tuple[float, tuple[str, ...]]:
-        """Return the deadline of a nested call and the chain of its callers. Raises CallCycle."""
-        if context.deadline is not None:
-            deadline = min(deadline, context.deadline)
-        if method.is_cast:
-            return deadline, ()
-        if context.chain and repr(reference) in context.chain:
-            chain = " → ".join((*context.chain, repr(reference)))
+    async def send(self, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
+        """Send a call to the owner of its slot within ``call.seconds``, and return the encoded result."""
+        now = time.monotonic()
+        deadline = now + call.seconds
+        refusal: QuorateError | None = None
+        successor: Claim | None = None  # newer than the table
+        while True:
+            claim = self._table.claim(method.component, call.slot)
+            owner = claim if successor is None else successor
+            if owner is not None and deadline > now:
+                try:
+                    peer = self._peers.by_worker.get(owner.worker)
+                    if peer is None:
+                        peer = await self._connect(owner.worker, deadline - now)
+                        now = time.monotonic()
+                    if call.extra is not None:
+                        self._check_format(call, owner.worker)
+                    call.epoch, call.seconds = owner.epoch, deadline - now
+                    if method.is_cast:
+                        peer.tell(call)
+                        return msgspec.Raw()
+                    answer: Answer = None
+                    future = peer.ask(call, deadline)
+                    try:
+                        answer = await future
+                    finally:
+                        if answer is None:
+                            peer.forget(call.id)
+                    if type(answer) is Reply:
+                        return answer.value
+                    raise _error_of(call, answer)
+                except (NotHappened, Indeterminate, InvalidArgument) as error:
+                    refusal = self._check_retry(method, error, refusal)
+                    call, successor = copy.copy(call), None  # the worker in this process may still use the first one
+                    if isinstance(error, MovedTo) and error.claim.epoch > owner.epoch:
+                        successor = error.claim
+                        now = time.monotonic()
+                        continue
+            now = await self._wait_for_claim(reference, claim, refusal, deadline)
+
+    def _check_format(self, call: Call, name: str) -> None:
+        worker = self._table.workers.get(name)
+        if call.idempotency_key and not call.idempotency_key[1] and worker is not None and worker.format < FORMAT:
+            raise Unsupported(f"idempotency_key= and messages need Quorate 0.2 in all workers: upgrade or stop {name}")
+
+    async def forward(self, call: Call, method: Method) -> None:
+        """Pass a cast that this worker has not started to the next owner of its slot. Raises NotHappened."""
+        deadline = time.monotonic() + FORWARD_SECONDS
+        while (claim := self._table.claim(method.component, call.slot)) is None or claim.epoch <= call.epoch:
+            if time.monotonic() >= deadline:
+                raise Unreachable(f"no worker has taken its slot over within {FORWARD_SECONDS:g} s")
+            await self._watcher.change(1.0)
+        peer = self._peers.by_worker.get(claim.worker) or await self._connect(claim.worker)
+        peer.tell(msgspec.structs.replace(call, epoch=claim.epoch))
+
+    async def _inherit(self, context: Context, reference: Reference, method: Method, call: Call) -> None:
+        """Give a nested call the deadline and the chain of the running invocation. Raises CallCycle."""
+        await _prepare_effect(context, changes_state=not method.is_read)
+        if context.deadline is not None and not method.is_stream:
+            call.seconds = min(call.seconds, context.deadline - time.monotonic())
+        if method.is_cast or not context.chain or context.runtime.extensions is not self._extensions:
+            return
+        call.chain = context.chain
+        if context.task is not None and context.task is not asyncio.current_task():
+            call.chain = tuple(MAYBE + link.removeprefix(MAYBE) for link in context.chain)
+        elif repr(reference) in context.chain:
+            chain = " → ".join(link.removeprefix(MAYBE) for link in (*context.chain, repr(reference)))
             raise CallCycle(f"{method.shown} would wait for itself: {chain}. Pass the value on, or make it a @cast")
-        return deadline, context.chain
 
     def _check_retry(self, method: Method, error: QuorateError, earlier: QuorateError | None) -> QuorateError:
         """Return the error to raise at the deadline. Raises it now if the call must not be sent again."""
         indeterminate = earlier if isinstance(earlier, Indeterminate) else None  # an earlier attempt may have happened
         if isinstance(error, (Moved, Unreachable)) or (isinstance(error, Indeterminate) and method.idempotent):
             return indeterminate or error
-        raise indeterminate or error from None
+        if indeterminate is not None:
+            raise type(indeterminate)(f"{indeterminate}; its repetition was refused: {error}") from None
+        raise error from None
 
     async def _wait_for_claim(
         self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float
@@ -213,7 +274,7 @@ class Caller:
             f"`quorate app status {app}`"
         )
 
-    async def _connect(self, name: str) -> Peer:
+    async def _connect(self, name: str, timeout: float | None = None) -> Peer:
         """Connect to a worker. Raises Unreachable, or AccessDenied if only one side uses encryption."""
         if self._ended:  # since the call began
             raise Unreachable(self._ended)
@@ -226,7 +287,7 @@ class Caller:
                 f"cannot call the worker {name}: {encrypts} encrypts connections between workers, and {does_not} does "
                 "not. Start all processes of the app with a secret of the cluster, or all of them without one"
             )
-        return await self._peers.connect(worker.name, worker.address)
+        return await self._peers.connect(worker.name, worker.address, timeout)
 
     # Streams
 
@@ -241,8 +302,7 @@ class Caller:
             answers: asyncio.Queue[Answer] = asyncio.Queue()  # bounded by the credits
             peer, call, answer = await self._open_stream(reference, method, data, answers)
         except QuorateError as refused:
-            add_reference(refused, reference)
-            raise
+            self._raise(refused, reference)
         consumed = 0
         try:
             while True:
@@ -255,7 +315,7 @@ class Caller:
                         error = ConnectionLost(
                             f"{reference}: the stream {method.name}() was interrupted: {error}; start it again"
                         )
-                    raise error
+                    self._raise(error, reference)
                 yield method.decode_result(answer.value)
                 consumed += 1
                 if consumed == CREDITS // 2:
@@ -276,14 +336,15 @@ class Caller:
         now = time.monotonic()
         deadline = now + reference.timeout
         context = current.get()
-        chain = () if context is None else self._inherit(context, reference, method, deadline)[1]
+        extra = Extra(self._extensions.outgoing_headers())
+        call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra)
+        if context is not None:
+            await self._inherit(context, reference, method, call)
         refusal: QuorateError | None = None
         while True:
             claim = self._table.claim(name, slot)
             if claim is not None:
-                call = Call(
-                    0, method.path, reference.key, slot, claim.epoch, deadline - now, arguments, chain
-                )  # fmt: skip
+                call = msgspec.structs.replace(call, epoch=claim.epoch, seconds=deadline - now)
                 try:
                     peer = self._peers.by_worker.get(claim.worker) or await self._connect(claim.worker)
                     peer.open(call, answers.put_nowait)
@@ -308,6 +369,9 @@ class Caller:
         queue."""
         if self._ended:
             raise ConfigError(self._ended)
+        context = current.get()
+        if context is not None:
+            await _prepare_effect(context, changes_state=True)
         listening = [
             worker
             for worker in list(self._table.workers.values())
@@ -322,7 +386,9 @@ class Caller:
         return sum(outcome is None for outcome in outcomes)
 
     async def _publish(self, worker: str, topic: str, value: bytes) -> None:
-        await self._ask(worker, Publish(0, topic, msgspec.Raw(value)), PUBLISH_SECONDS)
+        await self._ask(
+            worker, Publish(0, topic, msgspec.Raw(value), self._extensions.outgoing_headers()), PUBLISH_SECONDS
+        )
 
     async def hand_over(self, worker: str, message: HandOver) -> Sequence[int]:
         """Let a worker replace the claims of closed slots. Returns the new epochs, and 0 for each slot that it did not
@@ -347,6 +413,25 @@ class Caller:
         if isinstance(answer, QuorateError):
             raise answer
         return answer
+
+
+async def _prepare_effect(context: Context, *, changes_state: bool) -> None:
+    """Wait until all that an invocation has seen is durable, because it is about to tell another component."""
+    if context.barrier is not None:
+        await context.barrier()
+    context.has_called |= changes_state
+
+
+def _call_id(context: Context | None, reference: Reference, method: Method) -> CallId | None:
+    """Return the id of an idempotent call that another process may repeat, or else None."""
+    outer = None if context is None else context.call_id
+    if outer is None and reference.idempotency_key is None:
+        return None
+    target = fingerprint(method.path, reference.key, place_of(reference.slot))
+    if outer is not None and reference.idempotency_key is None:
+        return outer.nested(target)
+    key = str(reference.idempotency_key).encode(errors="surrogatepass")
+    return CallId(fingerprint(target, key), 0, 0, time.monotonic() + method.retention)
 
 
 def _error_of(call: Call, answer: Answer) -> QuorateError:

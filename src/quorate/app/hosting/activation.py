@@ -1,361 +1,166 @@
-"""An activation: one active key with its component, the calls that wait for it, and the rules for running them.
-
-Calls of a key run one at a time, in the order of their arrival. Reads may run at the same time as other reads, but not
-during a call. Streams may run at any time, because they may stay open for hours.
-"""
+"""An activation: one instance of a component, from ``on_activate`` to ``on_deactivate``."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
+import contextlib
 import time
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, Protocol, final
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from typing import Any, Final, final
 
+from quorate.app.hosting import outbox, reminders
+from quorate.app.hosting.invocation import Work
+from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.hosting.timers import Timer
+from quorate.app.hosting.turns import Facilities, Turns
+from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
-from quorate.app.model.context import Context, current
-from quorate.app.transport.waiting import wait_for
-from quorate.errors import CallFailed, Moved, Overloaded, QuorateError, RequestTimeout
+from quorate.app.state.view import StateView
+from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
 
-if TYPE_CHECKING:
-    from quorate.app.running import Running
+__all__ = ["Activation"]
 
-__all__ = ["Activation", "Invocation", "Timer"]
-
-QUEUE_MAX: Final = 1000
-"""Highest number of calls that wait for one key."""
 ACTIVATE_SECONDS: Final = 30.0
-"""Time limit of ``on_activate``."""
+DEACTIVATE_SECONDS: Final = 5.0
+"""The time limits of the two hooks."""
 TURN_SECONDS: Final = 1.0
 """How long an activation keeps others waiting if too many start at a time."""
 CANCEL_SECONDS: Final = 1.0
-"""How long a cancelled call may take to end."""
-
-_log = logging.getLogger("quorate.app")
-
-
-class Invocation(Protocol):
-    """A unit of work in an activation, which runs when the rules allow it: a call, a read, a stream, a timer or a
-    reminder."""
-
-    deadline: float
-    task: asyncio.Task[None] | None
-
-    @property
-    def name(self) -> str:
-        """Name of the method, for messages."""
-
-    @property
-    def chain(self) -> tuple[str, ...]:
-        """The components whose calls led to this invocation; see :class:`Context`."""
-
-    @property
-    def is_read(self) -> bool:
-        """Whether the invocation may run at the same time as reads."""
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the invocation may run at any time."""
-
-    def start(self, component: Component[Any]) -> Coroutine[Any, Any, Any] | None:
-        """Return the coroutine to await, or None if the invocation has failed already and has answered its caller."""
-
-    def done(self, result: Any) -> None:
-        """Answer the caller with the result."""
-
-    def fail(self, error: QuorateError) -> None:
-        """Answer the caller with an error."""
-
-
-def _cancel(invocation: Invocation) -> None:
-    if invocation.task is not None:
-        invocation.task.cancel()
+"""How long a hand-over waits for an interrupted call, and at least for ``on_deactivate``."""
 
 
 @final
-class Activation:
-    """An active key. It belongs to the event loop.
+class Activation(Turns):
+    """An active key. ``on_failure`` is called if the key needs a new instance."""
 
-    ``ended`` is called if the activation failed, or if the outcome of a write is unknown: the next call then needs a
-    new activation.
-    """
-
-    __slots__ = (
-        "_activating", "_call_is_running", "_chain", "_deactivating", "_idle", "_limit", "_running", "_shown",
-        "_streams", "_timers", "_waiting", "closing", "component", "ended", "is_counted", "key", "running", "used_at",
-    )  # fmt: skip
+    __slots__ = ("__weakref__", "_activating", "_needs_hook", "_on_failure", "_timers", "ending", "key", "owned")
 
     def __init__(
         self,
-        running: Running,
-        shown: str,
+        facilities: Facilities,
+        owned: OwnedSlot,
         key: bytes,
         component: Component[Any],
-        limit: asyncio.Semaphore,
-        ended: Callable[[Activation], None],
+        on_failure: Callable[[Activation], None],
     ) -> None:
-        self.running = running
+        super().__init__(facilities, component, StateView(owned.open(key), owned.definition, self._fail))
+        component.epoch, component.state, component._activation = owned.epoch, self.state, self
+        self.owned = owned
         self.key = key
-        self.component = component
-        self.ended = ended
-        self.used_at = time.monotonic()
-        self._shown = shown
-        self._chain = (shown,)
-        # Most of these containers stay empty, and there are many activations. Empty lists and dicts are the smallest.
-        self._waiting: list[Invocation] = []
-        self._running: dict[Invocation, None] = {}
-        self._streams: set[Invocation] | None = None
-        self._timers: set[Timer] | None = None
-        self._call_is_running = False
-        self.closing = False
-        """Whether no further invocation starts."""
-        self.is_counted = True
-        """Whether the activation still counts towards ``max_active``."""
-        self._idle: asyncio.Future[None] | None = None
-        self._limit: asyncio.Semaphore | None = None
-        """Counts this activation as one that starts now."""
-        self._deactivating: asyncio.Task[None] | None = None
-        self._activating: asyncio.Task[None] | None = asyncio.get_running_loop().create_task(self._activate(limit))
+        self.ending: asyncio.Task[None] | None = None
+        self._on_failure = on_failure
+        self._activating: asyncio.Task[None] | None = None
+        self._needs_hook = False
+        self._timers: tuple[Timer, ...] = ()
 
-    @property
-    def busy(self) -> bool:
-        """Whether an invocation runs or waits."""
-        return bool(self._running or self._waiting or self._streams or self._activating is not None)
+    # Beginning
 
-    async def _activate(self, limit: asyncio.Semaphore) -> None:
-        """Activate the component. ``limit`` bounds how many activations start at a time, for example after the loss of
-        a worker."""
+    def begin(self, limit: asyncio.Semaphore, predecessor: asyncio.Task[None] | None) -> None:
+        """Activate the instance when the previous one has ended. ``limit`` bounds how many start at a time."""
+        self._activating = self.facilities.tasks.start(self._activate(limit, predecessor))
+
+    async def _activate(self, limit: asyncio.Semaphore, predecessor: asyncio.Task[None] | None) -> None:
+        if predecessor is not None:
+            await asyncio.wait([predecessor])
         await limit.acquire()
-        self._limit = limit
-        now = time.monotonic()
-        self.running.deadlines.add(now + TURN_SECONDS, Activation._end_turn, self)
-        current.set(Context(self.running, now + ACTIVATE_SECONDS, self._chain))
-        try:
-            await wait_for(self.component.on_activate(), ACTIVATE_SECONDS)
-        except Exception as error:
-            name, text = type(error).__name__, str(error)
-            _log.warning("%s could not be activated: %s: %s", self, name, text, exc_info=error)
-            if isinstance(error, asyncio.TimeoutError):
-                text = f"it took longer than {ACTIVATE_SECONDS:g} s"
-            self.running.problems.add(self.component._owned, self.key, "on_activate", f"{name}: {text}")
-            self.closing = True
-            self._activating = None
-            self.refuse(
-                CallFailed(
-                    f"{self} could not be activated: on_activate raised {name}: {text}", type=name, text=str(error)
-                )
-            )
-            self.ended(self)
-            return
-        finally:
-            self.running.deadlines.remove(self)
-            self._end_turn()
-        self.running.problems.remove(self.component._owned, self.key, "on_activate")
+        with contextlib.ExitStack() as turn:  # one that hangs gives its place up early
+            turn.callback(limit.release)
+            turn.callback(self.facilities.deadlines.remove, turn)
+            self.facilities.deadlines.add(time.monotonic() + TURN_SECONDS, contextlib.ExitStack.close, turn)
+            if self.ending is None:
+                hook = Work("hook", "__init__", ACTIVATE_SECONDS, self._initialize)
+                await self.run_now(hook)
+                self._open(hook.name, hook.outcome.result())
         self._activating = None
-        self.running.task_pool.loop.call_soon(self._start_next)
 
-    def _end_turn(self) -> None:
-        """Let another activation start. One that hangs does so after TURN_SECONDS, and holds up no others."""
-        limit, self._limit = self._limit, None
-        if limit is not None:
-            limit.release()
+    def _initialize(self, hook: Work, component: Component[Any], state: StateView) -> Awaitable[None]:
+        component.__init__()  # type: ignore[misc]
+        self.facilities.problems.remove(self.owned, self.key, "__init__")
+        hook.name, self._needs_hook = "on_activate", True
+        return component.on_activate()
 
-    def receive(self, invocation: Invocation, *, eager: bool = False) -> None:
-        """Run an invocation as soon as the rules allow it. Raises Overloaded if too many invocations wait.
-
-        ``eager``: the first step may run during this call. Only allowed if the caller is not a task itself: see
-        :mod:`quorate.app.hosting.task_pool`.
-        """
-        is_free = not (self._running or self._waiting or self._activating is not None or self.closing)
-        if eager and is_free:
-            self._start(invocation)
-            return
-        if len(self._waiting) >= QUEUE_MAX:
-            raise Overloaded(f"{QUEUE_MAX} calls wait for {self} already; send fewer at a time, or use more keys")
-        self._waiting.append(invocation)
-        if self._activating is None and not self.closing:  # otherwise _activate() or the next activation starts it
-            self.running.task_pool.loop.call_soon(self._start_next)
-
-    def _may_run(self, invocation: Invocation) -> bool:
-        return not self._running or invocation.is_stream or (invocation.is_read and not self._call_is_running)
-
-    def _start_next(self) -> None:
-        """Start the waiting invocations that may run now."""
-        while self._waiting and not self.closing and self._may_run(self._waiting[0]):
-            invocation = self._waiting.pop(0)
-            if invocation.deadline > time.monotonic():
-                self._start(invocation)
-            else:
-                invocation.fail(RequestTimeout(f"{self}: {invocation.name}() waited for its turn until the deadline"))
-
-    def _start(self, invocation: Invocation) -> None:
-        if invocation.is_stream:
-            self._streams = self._streams or set()
-            self._streams.add(invocation)
+    def _open(self, hook: str, error: QuorateError | None) -> None:
+        if self.owned.closing:
+            self._needs_hook &= error is None
+        elif error is None and self.ending is None:
+            self.facilities.problems.remove(self.owned, self.key, hook)
+            self.owned.definition.extensions.count("activated", self.owned.definition.name)
+            self.is_open = True
+            self.wake()
         else:
-            self._call_is_running = not invocation.is_read
-            self._running[invocation] = None
-        if not self.running.task_pool.start(self._run, invocation) and not invocation.is_stream:
-            self.running.deadlines.add(invocation.deadline, _cancel, invocation)
+            if error is None:
+                error = Unreachable(f"{self} could not be activated: a write in on_activate has failed")
+            elif not isinstance(error, CallFailed):
+                text = f"it took longer than {ACTIVATE_SECONDS:g} s"
+                error = CallFailed(f"{self} could not be activated: {text}", type="TimeoutError", text=text)
+            self.facilities.problems.add(self.owned, self.key, hook, error)
+            for invocation in self.take_waiting():
+                invocation.fail(error)
+            self._fail()
 
-    async def _run(self, invocation: Invocation) -> None:
-        current.set(
-            Context(self.running, None if invocation.is_stream else invocation.deadline, invocation.chain + self._chain)
-        )
-        try:
-            coroutine = invocation.start(self.component)
-            if coroutine is not None:
-                invocation.done(await coroutine)
-        except asyncio.CancelledError:
-            invocation.fail(
-                RequestTimeout(f"{self}: {invocation.name}() was cancelled before it returned; it may have happened")
-            )
-        except Exception as error:
-            name = type(error).__name__
-            _log.warning("%s: %s() raised %s: %s", self, invocation.name, name, error, exc_info=error)
-            invocation.fail(
-                CallFailed(f"{self}: {invocation.name}() raised {name}: {error}", type=name, text=str(error))
-            )
-        finally:
-            if invocation.task is not None:
-                invocation.task = None  # the pooled task may run another invocation now
-                self.running.deadlines.remove(invocation)
-            if type(invocation) is not Timer:  # a timer does not keep an idle key active
-                self.used_at = time.monotonic()
-            if invocation.is_stream and self._streams is not None:
-                self._streams.discard(invocation)
-            else:
-                self._running.pop(invocation, None)
-                self._call_is_running = False
-            if self.component.state.in_doubt and not self.closing:
-                self.closing = True
-                self.ended(self)
-            if self._waiting:
-                self.running.task_pool.loop.call_soon(self._start_next)
-            if self._idle is not None and not self._running and not self._idle.done():
-                self._idle.set_result(None)
+    def _fail(self) -> None:
+        if self.ending is None:
+            self._on_failure(self)
 
-    def refuse(self, error: QuorateError) -> None:
-        """Fail all waiting invocations with an error."""
-        waiting, self._waiting = self._waiting, []
-        for invocation in waiting:
-            invocation.fail(error)
+    # For the component
 
-    def take_waiting(self) -> list[Invocation]:
-        """Remove and return the invocations that still wait, for the next activation."""
-        waiting, self._waiting = self._waiting, []
-        return waiting
-
-    def every(self, seconds: float, function: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
-        """Start a timer; see :meth:`Component.every`."""
-        self._timers = {timer for timer in self._timers or () if not timer._cancelled}
-        names = {timer.name for timer in self._timers}
-        timer = Timer(self, seconds, function)
-        name, number = timer.name, 1
-        while timer.name in names:  # problems are kept by name
-            number += 1
-            timer.name = f"{name} #{number}"
-        self._timers.add(timer)
+    def every(self, seconds: Duration, function: Callable[[], Awaitable[None]]) -> Timer:
+        """See :meth:`Component.every`."""
+        timers = [timer for timer in self._timers if not timer.is_cancelled]
+        names = {timer.name for timer in timers}
+        timer = Timer(self, self.owned, to_seconds(seconds, "seconds"), function, names)
+        self._timers = (*timers, timer)
+        if self.ending is not None:
+            timer.cancel()
         return timer
 
-    async def end(self, reason: str, deadline: float) -> None:
-        """Deactivate the component. Running calls may finish until the deadline and are cancelled then. Can be called
-        repeatedly."""
-        if self._deactivating is None:
-            self._deactivating = asyncio.get_running_loop().create_task(self._deactivate(reason, deadline))
-        await asyncio.shield(self._deactivating)
+    async def remind(self, name: str, after: Duration | None, at: datetime | None) -> None:
+        """See :meth:`Component.remind`."""
+        due = reminders.due_time(self.owned.definition, self.facilities.runtime.clock.now(), after, at)
+        await self.state.set_reminder(reminders.encode_name(name), due)
 
-    async def _deactivate(self, reason: str, deadline: float) -> None:
-        self.closing = True
-        is_activated = self._activating is None
-        if self._activating is not None:
-            self._activating.cancel()
-        for timer in self._timers or ():
+    async def forget(self, name: str) -> None:
+        """See :meth:`Component.forget`."""
+        await self.state.set_reminder(reminders.encode_name(name), None)
+
+    async def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        """See :meth:`Component.send`."""
+        now = self.facilities.runtime.clock.now()
+        await self.state.send(outbox.new_message(self.owned.definition, method, arguments, named, now))
+
+    # Ending
+
+    def end(self, reason: str, deadline: float | None = None) -> asyncio.Task[None]:
+        """Start no more invocations, and deactivate the instance when the running ones have ended."""
+        self.is_open = False
+        for timer in self._timers:
             timer.cancel()
-        if reason not in ("idle", "failed"):
-            self.refuse(Moved(f"{self} is being handed over to another worker"))
-        for invocation in list(self._streams or ()):
-            if invocation.task is not None:
-                invocation.task.cancel()
-        if self._running:
-            for patience in (deadline - time.monotonic(), CANCEL_SECONDS):
-                self._idle = asyncio.get_running_loop().create_future()
-                done, _ = await asyncio.wait([self._idle], timeout=max(patience, 0.0))
-                if done:
-                    break
-                for invocation in list(self._running):
-                    if invocation.task is not None:
-                        invocation.task.cancel()
-        if not is_activated:
-            return
-        current.set(Context(self.running, deadline, self._chain))
-        try:
-            limit = max(deadline - time.monotonic(), CANCEL_SECONDS)
-            await wait_for(self.component.on_deactivate(reason, deadline), limit)
-        except Exception as error:
-            _log.warning("%s: on_deactivate raised %s: %s", self, type(error).__name__, error, exc_info=error)
+        self.ending = self.facilities.tasks.start(self._deactivate(reason, deadline))
+        if self._activating is not None and self.owned.closing:
+            self.interrupt(self.moved())
+        return self.ending
 
-    def __repr__(self) -> str:
-        return self._shown
+    def moved(self) -> Moved:
+        """Return the error for writes after the loss of the slot."""
+        return Moved(f"{self} does not belong to this worker any more (epoch {self.owned.epoch}); nothing was written")
 
-
-@final
-class Timer:
-    """A function that an activation calls at a fixed interval, as an invocation. It ends with the activation."""
-
-    is_read = False
-    is_stream = False
-    chain: tuple[str, ...] = ()
-
-    def __init__(
-        self, activation: Activation, seconds: float, function: Callable[[], Coroutine[Any, Any, None]]
-    ) -> None:
-        self.name = getattr(function, "__name__", "timer")
-        self.deadline = 0.0
-        self.task: asyncio.Task[None] | None = None
-        self._activation = activation
-        self._seconds = seconds
-        self._function = function
-        self._handle: asyncio.TimerHandle | None = None
-        self._cancelled = False
-        self._schedule()
-
-    def _schedule(self) -> None:
-        if not self._cancelled:
-            self._handle = asyncio.get_running_loop().call_later(self._seconds, self._run_now)
-
-    def _run_now(self) -> None:
-        self.deadline = time.monotonic() + ACTIVATE_SECONDS
-        try:
-            self._activation.receive(self)
-        except Overloaded:
-            self._schedule()  # skip this time
-
-    def start(self, component: Component[Any]) -> Coroutine[Any, Any, None]:
-        """See :class:`Invocation`."""
-        return self._function()
-
-    def done(self, result: None) -> None:
-        """See :class:`Invocation`. The next interval begins after the function has returned, so calls never pile up."""
-        self._forget_problem()
-        self._schedule()
-
-    def fail(self, error: QuorateError) -> None:
-        """See :class:`Invocation`. The error has been logged, and the next call may succeed."""
-        if not self._cancelled:
-            self._activation.running.problems.add(
-                self._activation.component._owned, self._activation.key, self.name, error,
-                retry_at=time.time() + self._seconds,
-            )  # fmt: skip
-        self._schedule()
-
-    def cancel(self) -> None:
-        """Stop the timer."""
-        self._cancelled = True
-        self._forget_problem()
-        if self._handle is not None:
-            self._handle.cancel()
-
-    def _forget_problem(self) -> None:
-        activation = self._activation
-        activation.running.problems.remove(activation.component._owned, activation.key, self.name)
+    async def _deactivate(self, reason: str, deadline: float | None) -> None:
+        if self._activating is not None:
+            await asyncio.wait([self._activating])
+        await self.drain()
+        if self._needs_hook and type(self.component).on_deactivate is not Component.on_deactivate:
+            until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline
+            limit = max(until - time.monotonic(), CANCEL_SECONDS)
+            await self.run_now(
+                Work("hook", "on_deactivate", limit, lambda *_: self.component.on_deactivate(reason, until))
+            )
+        self.state.refusal = (
+            self.moved()
+            if self.owned.closing
+            else Rejected(f"this instance of {self} has been deactivated, so its tasks may not write: call the key")
+        )
+        if self.state.pending is not None:  # the next instance must find its outcome
+            with contextlib.suppress(QuorateError):
+                await self.state.pending.wait()
+        self.state.key.close()

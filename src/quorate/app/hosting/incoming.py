@@ -1,136 +1,236 @@
-"""Incoming calls: decoded, run as invocations of an activation, and answered."""
+"""Incoming calls as invocations: plain calls and reads, casts, streams, idempotent calls and messages."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias, final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.model.component import Component
+from quorate.app.model.context import CallId
 from quorate.app.model.methods import Method
-from quorate.app.transport.peers import encode_error
-from quorate.app.transport.wire import Call, End, Message, Reply
-from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError
+from quorate.app.state.changes import Changes
+from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
+from quorate.app.state.results import find_result, keep_result
+from quorate.app.state.store import Entry
+from quorate.app.state.view import StateView
+from quorate.app.transport.failures import encode_error
+from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
+from quorate.errors import (
+    CallFailed,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    NotHappened,
+    QuorateError,
+    RequestTimeout,
+)
 
-__all__ = ["Incoming", "SendAnswer"]
+__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream"]
 
-SendAnswer: TypeAlias = Callable[[Message], None]
-"""Sends an answer to the caller."""
-
-CREDITS: Final = 16
-"""How many values of a stream are sent before its caller has requested more."""
+_NO_EXTRA: Final = Extra()
 
 
-@final
-class Incoming:
-    """A call, a read, a cast or a stream of another process; a :class:`Invocation`."""
+class Incoming(Invocation):
+    """A plain call or a read, and the base class of the others."""
 
-    __slots__ = (
-        "_credits", "_room", "answer", "call", "chain", "deadline", "is_over", "is_read", "is_stream", "method", "task",
-    )  # fmt: skip
+    is_started = False
+    """Whether the method has begun to run."""
 
-    def __init__(self, call: Call, method: Method, answer: SendAnswer) -> None:
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
         self.call = call
         self.method = method
-        self.answer = answer
+        self.send = send
+        self.kind = method.kind
+        self.name = method.name
         self.is_read = method.is_read
-        self.is_stream = method.is_stream
+        self.limit = method.timeout
         self.chain = call.chain
-        self.deadline = time.monotonic() + call.seconds
-        self.is_over = False
-        """Whether the call has been answered, and cannot be cancelled any more."""
-        self.task: asyncio.Task[None] | None = None
-        if method.is_stream:
-            self._credits = CREDITS
-            self._room: asyncio.Future[None] | None = None
+        self.start_by = time.monotonic() + call.seconds
+        if call.extra is not None:
+            self.headers = call.extra.headers
 
-    @property
-    def name(self) -> str:
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
-        return self.method.name
+        arguments = self._arguments()
+        if self.info is None:
+            return self.method.start(component, arguments)  # type: ignore[no-any-return]
+        return self.around(lambda: self.method.start(component, arguments))
 
-    def start(self, component: Component[Any]) -> Coroutine[Any, Any, Any] | None:
-        """See :class:`Invocation`."""
+    def _arguments(self) -> tuple[Any, ...]:
         try:
             arguments = self.method.decode_arguments(self.call.arguments)
         except InvalidArgument as error:
-            self.fail(error)
-            return None
-        started = self.method.start(component, arguments)
-        if self.is_stream:
-            return self._stream(started)
-        if self.call.idempotency_key is not None:
-            return self._once(component, started)
-        coroutine: Coroutine[Any, Any, Any] = started
-        return coroutine
+            raise Refused(error) from None
+        self.is_started = True
+        return arguments
 
-    def done(self, result: Any) -> None:
-        """See :class:`Invocation`. Streams and idempotent calls have answered already."""
-        if not self.is_over:
-            self.is_over = True
-            if self.call.id:
-                self.answer(Reply(self.call.id, result))
+    def seal(self, result: Any) -> msgspec.Raw:
+        """See :class:`Invocation`."""
+        return msgspec.Raw(self.method.encode(result))
 
-    async def _once(self, component: Component[Any], coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Run an idempotent call, unless it has been done before. Its result is stored together with the state that it
-        writes."""
-        state, key = component.state, self.call.idempotency_key
-        assert key is not None, "an idempotent call has a key"
-        try:
-            earlier_result = await state.begin(key)
-        except BaseException:
-            coroutine.close()
-            raise
-        if earlier_result is not None:
-            coroutine.close()
-            self.is_over = True
-            self.answer(Reply(self.call.id, earlier_result))
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        if error is None:
+            self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result))))
             return
-        try:
-            data = self.method.encode_result(await coroutine)
-        except BaseException:
-            state.abandon()
-            raise
-        try:
-            await state.finish(data, self.deadline - time.monotonic())
-        except (NotHappened, Indeterminate) as error:
-            self.fail(error)  # unchanged, because the class tells the caller whether to send the call again
-            return
-        self.is_over = True
-        self.answer(Reply(self.call.id, msgspec.Raw(data)))
+        if self.has_called and isinstance(error, (NotHappened, InvalidArgument)):
+            error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
+        self.send(encode_error(self.call.id, error))
 
-    async def _stream(self, values: Any) -> None:
-        """Send the values of a stream, as many as the caller has requested."""
-        id = self.call.id
-        try:
+    def abandon(self) -> None:
+        """The caller does not wait any more. A call that has started goes on; a read or a stream ends."""
+        self.start_by = 0.0
+        if self.task is not None and (self.is_read or self.is_stream) and not self.is_answered:
+            self.task.cancel()
+            self.fail(RequestTimeout(f"the caller of {self.method.shown} does not wait any more"))
+
+
+@final
+class Cast(Incoming):
+    """A call without a caller. ``not_run`` is called with the reason if it does not start here."""
+
+    def __init__(self, call: Call, method: Method, not_run: Callable[[Call, QuorateError], None]) -> None:
+        super().__init__(call, method, lambda message: None)
+        self.start_by = math.inf
+        self.limit = call.seconds if self.limit is None else self.limit  # the caller's version may declare a cast
+        self._not_run = not_run
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        if error is not None and not self.is_started:
+            self._not_run(self.call, error)
+
+
+@final
+class Stream(Incoming):
+    """Sends as many values as the caller has asked for."""
+
+    is_stream = True
+    _credits = CREDITS
+    _room: asyncio.Future[None] | None = None
+
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """See :class:`Invocation`."""
+        arguments = self._arguments()
+        return self.around(lambda: self._send_values(self.method.start(component, arguments), state))
+
+    async def _send_values(self, values: Any, state: StateView) -> None:
+        async with contextlib.aclosing(values):
             async for value in values:
+                data = self.seal(value)
+                try:
+                    await state.wait_until_durable()  # the value may come from an attribute that a call has just set
+                except QuorateError as error:
+                    raise Refused(Indeterminate(str(error))) from None
                 while self._credits <= 0:
-                    self._room = asyncio.get_running_loop().create_future()
+                    self._room = asyncio.Future()
                     await self._room
                 self._credits -= 1
-                self.answer(Reply(id, value))
-        finally:
-            await values.aclose()
-        self.is_over = True
-        self.answer(End(id))
+                self.send(Reply(self.call.id, data))
 
     def add_credit(self, values: int) -> None:
-        """The caller of the stream accepts further values."""
+        """The caller accepts further values."""
         self._credits = min(self._credits + values, CREDITS)
         if self._room is not None and not self._room.done():
             self._room.set_result(None)
 
-    def fail(self, error: QuorateError) -> None:
-        """Answer with an error. A cast has no answer."""
-        self.is_over = True
-        if self.call.id:
-            self.answer(encode_error(self.call.id, error))
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        self.send(End(self.call.id) if error is None else encode_error(self.call.id, error))
 
-    def cancel(self) -> None:
-        """Cancel the call, because its caller does not wait any more."""
-        self.deadline = 0.0
-        if self.task is not None:
-            self.task.cancel()
+
+class Idempotent(Incoming):
+    """A transaction of its key, which runs unless its result is stored already."""
+
+    is_transaction = True
+
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        super().__init__(call, method, send)
+        assert call.idempotency_key is not None, "an idempotent call has a key"
+        self.extra = extra = call.extra or _NO_EXTRA
+        expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
+        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
+
+    async def run(self, component: Component[Any], state: StateView) -> Any:
+        """See :class:`Invocation`. The commit is only queued; the activation holds the answer back until it ends."""
+        try:
+            if not state.key.is_loaded:
+                await state.key.load()
+            earlier = await self._find_earlier(state)
+        except QuorateError as error:
+            raise Refused(error) from None
+        if earlier is not None:
+            return earlier
+        changes = state.begin(self)
+        try:
+            result = self._encode(await self._run_method(component, state))
+            try:
+                await self._record(state, changes, result)
+                state.commit()
+            except QuorateError as error:
+                raise Refused(error) from None
+        except BaseException:
+            state.abort()
+            raise
+        return msgspec.Raw(result)
+
+    def _find_earlier(self, state: StateView) -> Awaitable[Any]:
+        return find_result(state.key, self.id)
+
+    def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        return Incoming.run(self, component, state)
+
+    def _encode(self, result: Any) -> bytes:
+        data = self.method.encode(result)
+        try:
+            self.method.decode_result(data)  # a call whose caller would see an error must store nothing
+        except CallFailed as error:
+            raise Refused(error) from None
+        return data
+
+    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+        if changes or not self.id.number:  # a call that changes nothing can simply run again
+            await keep_result(state.key, changes, self.id, result)
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`. A refused commit is reported like a refused write in a plain call."""
+        if isinstance(error, LimitExceeded):
+            error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
+        super().answer(result, error)
+
+
+@final
+class Delivery(Idempotent):
+    """A message from an outbox. Its result says whether it was skipped.
+
+    A sender delivers the messages of a pair one at a time, so the last sequence number identifies all duplicates.
+    """
+
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        super().__init__(call, method, send)
+        self.kind = "message"
+
+    async def _find_earlier(self, state: StateView) -> bool | None:
+        entry = await state.key.get("received", self.extra.message[:PAIR_BYTES])
+        if entry is None or entry.value is None:
+            return None
+        last, sequence = msgspec.msgpack.decode(entry.value, type=Receipt), sequence_of(self.extra.message)
+        return None if sequence > last.sequence else last.is_skipped and sequence == last.sequence
+
+    async def _run_method(self, component: Component[Any], state: StateView) -> None:
+        if not self.extra.skip:
+            await super()._run_method(component, state)
+
+    def _encode(self, result: Any) -> bytes:
+        return msgspec.msgpack.encode(self.extra.skip)
+
+    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+        receipt = Receipt(sequence_of(self.extra.message), self.extra.skip)
+        changes.add(Entry("received", self.extra.message[:PAIR_BYTES], msgspec.msgpack.encode(receipt)))

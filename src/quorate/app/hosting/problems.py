@@ -1,4 +1,4 @@
-"""What fails in this worker and is tried again: activations, timers, reminders and jobs, for ``quorate app status``.
+"""What fails in this worker, for ``quorate app status``.
 
 A worker that has problems keeps them in one row of the store, which belongs to its session::
 
@@ -11,24 +11,28 @@ nothing.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Final, TypeAlias, final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias, final
 
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.model.definition import Definition, describe
+from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.model.definition import Definition
 from quorate.app.model.slots import SlotId
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, Moved, QuorateError
 
-if TYPE_CHECKING:
-    from quorate.app.hosting.host import OwnedSlot
-
-__all__ = ["PROBLEMS", "Problem", "Problems", "read_problems"]
+__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "read_problems"]
 
 PROBLEMS: Final = "problems/"
+UNREACHABLE: Final = "ping"
+"""The action of a problem without a component, whose subject is a worker."""
+COUNTED_SECONDS: Final = 3600.0
+"""How long a count is shown after its last event."""
 KEPT_MAX: Final = 20
 """How many problems of one component a worker shows: the latest ones."""
 ERROR_MAX: Final = 200
@@ -62,8 +66,9 @@ ProblemId: TypeAlias = tuple[SlotId, bytes, str]
 class Problems:
     """The problems of this worker."""
 
-    def __init__(self, definitions: Mapping[str, Definition]) -> None:
-        self._definitions = definitions
+    def __init__(self) -> None:
+        self._counts: dict[tuple[str, str], Problem] = {}
+        self._unreachable: list[Problem] = []
         self._problems: dict[str, dict[ProblemId, Problem]] = {}
         """By component, the latest one last."""
         self._changed = asyncio.Event()
@@ -88,20 +93,38 @@ class Problems:
         if isinstance(error, QuorateError):
             kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
             error = f"{kind}: {text}"
-        component, slot = owned.slot_id
+        component = owned.slot_id[0]
         problems = self._problems.setdefault(component, {})
         id = (owned.slot_id, key, action)
         previous = problems.pop(id, None)
         if not failures:
             failures = 1 if previous is None else previous.failures + 1
         failed_at = time.time() if failed_at is None else failed_at
-        subject = describe(self._definitions[component], key, slot)
+        subject = owned.describe(key)
         problem = problems[id] = Problem(
             component, subject, action, _first_line(error), failures, failed_at, retry_at
         )  # fmt: skip
         if len(problems) > KEPT_MAX:
             del problems[next(iter(problems))]
         if problem != previous:
+            self._changed.set()
+
+    def count(self, event: str, definition: Definition, subject: str, method: str, reason: str) -> None:
+        """Log and count work that is not tried again: ``event`` is "interrupted", "dropped" or "set aside"."""
+        _log.warning("%s: %s() was %s: %s", subject, method, event, reason)
+        definition.extensions.count(event, definition.name)
+        id = (definition.name, f"{method}() {event}")
+        number = self._counts[id].failures + 1 if id in self._counts else 1
+        self._counts[id] = Problem(definition.name, subject, id[1], _first_line(reason), number, time.time())
+        self._changed.set()
+
+    def set_unreachable(self, worker: str | None, error: str = "") -> None:
+        """Name the worker that this one cannot reach, or None."""
+        if worker != next((problem.subject for problem in self._unreachable), None):
+            self._unreachable = []
+            if worker is not None:
+                _log.warning("%s", error)
+                self._unreachable = [Problem("", worker, UNREACHABLE, _first_line(error), 1, time.time())]
             self._changed.set()
 
     def remove(self, owned: OwnedSlot, key: bytes, action: str) -> None:
@@ -125,9 +148,14 @@ class Problems:
     async def publish(self, write: Callable[[bytes | None], Awaitable[None]]) -> None:
         """Write the row when it changes, and delete it when no problem is left. Never returns."""
         while True:
-            await self._changed.wait()
+            # The row is written again now and then, because counts expire and a lost session deletes it.
+            with contextlib.suppress(asyncio.TimeoutError):
+                await wait_for(self._changed.wait(), 10 * WRITE_SECONDS if self._counts or self._unreachable else None)
             self._changed.clear()
             rows = [problem for problems in self._problems.values() for problem in problems.values()]
+            oldest = time.time() - COUNTED_SECONDS
+            self._counts = {id: count for id, count in self._counts.items() if count.failed_at > oldest}
+            rows += [*self._counts.values(), *self._unreachable]
             try:
                 await write(msgspec.json.encode(rows) if rows else None)
             except QuorateError as error:
@@ -141,7 +169,7 @@ def _first_line(error: str) -> str:
     >>> _first_line("ValueError: no such key\\nin this table"), _first_line("KeyError: ")
     ('ValueError: no such key', 'KeyError')
     """
-    line = error.partition("\n")[0].removesuffix(": ")
+    line = error.partition("\n")[0].removesuffix(": ").encode(errors="backslashreplace").decode()
     return line if len(line) <= ERROR_MAX else f"{line[: ERROR_MAX - 1]}…"
 
 

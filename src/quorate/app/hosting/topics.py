@@ -6,58 +6,31 @@ Each subscription has a bounded queue and handles its messages one at a time, in
 from __future__ import annotations
 
 import asyncio
-import logging
-import time
-from typing import TYPE_CHECKING, Final, final
+import functools
+from typing import Final, final
 
-from quorate.app.model.context import Context, current
+from quorate.app.hosting.standalone import run_standalone
+from quorate.app.model.context import Runtime
+from quorate.app.model.extensions import CallInfo
 from quorate.app.model.methods import Method
-from quorate.app.transport.waiting import wait_for
+from quorate.app.model.topics import Subscription, matches
 from quorate.app.transport.wire import Publish
-from quorate.errors import ConfigError, InvalidArgument, Overloaded
+from quorate.errors import Overloaded
 
-if TYPE_CHECKING:
-    from quorate.app.running import Running
-
-__all__ = ["Subscription", "Topics", "matches"]
+__all__ = ["Topics"]
 
 QUEUE_MAX: Final = 1000
 """Highest number of messages that wait for one function."""
 HANDLE_SECONDS: Final = 60.0
 """Time limit for handling one message."""
-TOPIC_MAX: Final = 255
-
-_log = logging.getLogger("quorate.app")
-
-
-def matches(pattern: str, topic: str) -> bool:
-    """Return whether the pattern of a subscription matches a topic.
-
-    >>> matches("prices/*", "prices/eur"), matches("prices/*", "orders"), matches("orders", "orders")
-    (True, False, True)
-    """
-    return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
-
-
-@final
-class Subscription:
-    """A function and the topics to which it subscribes."""
-
-    def __init__(self, pattern: str, method: Method) -> None:
-        if not pattern or len(pattern) > TOPIC_MAX or "*" in pattern[:-1]:
-            raise ConfigError(
-                f"invalid topic {pattern!r}: expected a name such as 'prices/eur', or a prefix 'prices/*'"
-            )
-        self.pattern: Final = pattern
-        self.method: Final = method
 
 
 @final
 class Topics:
     """The subscriptions of one worker, with their queues."""
 
-    def __init__(self, running: Running, subscriptions: list[Subscription]) -> None:
-        self._running = running
+    def __init__(self, runtime: Runtime, subscriptions: list[Subscription]) -> None:
+        self._runtime = runtime
         self._queues: dict[Subscription, asyncio.Queue[Publish]] = {
             subscription: asyncio.Queue(QUEUE_MAX) for subscription in subscriptions
         }
@@ -82,12 +55,10 @@ class Topics:
         method = subscription.method
         while True:
             message = await queue.get()
-            current.set(Context(self._running, time.monotonic() + HANDLE_SECONDS))
-            try:
-                arguments = method.decode_arguments(message.value)
-                await wait_for(method.function(*arguments), HANDLE_SECONDS)
-            except InvalidArgument as error:
-                _log.warning("a message on %r cannot be handled: %s", message.topic, error)
-            except Exception as error:
-                name = type(error).__name__
-                _log.warning("%s raised %s for %r: %s", method.shown, name, message.topic, error, exc_info=error)
+            call = CallInfo("broadcast", "", message.topic, method.name, message.headers or {})
+            function = functools.partial(_call, method, message)
+            await run_standalone(self._runtime, call, f"{method.shown} for {message.topic!r}", function, HANDLE_SECONDS)
+
+
+async def _call(method: Method, message: Publish) -> None:
+    await method.function(*method.decode_arguments(message.value))

@@ -4,21 +4,23 @@ The jobs of an app are the keys of a hidden sharded component, so they are place
 keys. The owner of a job keeps its record (see schedule.py) in the fenced state, and updates it before a run
 starts. After a hand-over or a crash, the new owner finds the interrupted runs and repeats them under the same id.
 
-Each worker has a :class:`Clock` that wakes the jobs in its slots.
+Each worker has a :class:`Scheduler` that wakes the jobs in its slots.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
+from quorate.app.hosting.activation import Activation
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.standalone import run_standalone
 from quorate.app.jobs.schedule import (
     Active,
     Ended,
@@ -32,17 +34,15 @@ from quorate.app.jobs.schedule import (
 )
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context, current
-from quorate.app.model.definition import Definition
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.extensions import CallInfo
+from quorate.app.model.functions import call_function
 from quorate.app.model.methods import call, read
 from quorate.app.model.slots import Declaration
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConfigError, QuorateError
 
-if TYPE_CHECKING:
-    from quorate.app.application import App
-    from quorate.app.running import Running
-
-__all__ = ["Clock", "Ended", "Job", "Jobs", "Record", "Run", "create_job", "define_jobs"]
+__all__ = ["Ended", "Job", "Jobs", "Record", "Run", "Scheduler", "create_job", "define_jobs"]
 
 SLOTS: Final = 64
 LOOK_SECONDS: Final = 1.0
@@ -80,13 +80,9 @@ class Job:
     policy: Policy
     takes_run: bool
 
-    async def call(self, run: Run, running: Running) -> None:
+    async def call(self, run: Run) -> None:
         """Call the function. A function that is not a coroutine function runs in a thread."""
-        function = functools.partial(self.function, run) if self.takes_run else self.function
-        if inspect.iscoroutinefunction(self.function):
-            await function()
-        else:
-            await asyncio.get_running_loop().run_in_executor(running.threads, function)
+        await call_function(self.function, *([run] if self.takes_run else []))
 
 
 def create_job(name: str, function: Callable[..., Any], schedule: Schedule, policy: Policy) -> Job:
@@ -105,13 +101,13 @@ def create_job(name: str, function: Callable[..., Any], schedule: Schedule, poli
 class Jobs(Component[str]):
     """The component that owns jobs. Its keys are the names of the jobs."""
 
+    scheduler: Scheduler
+    _activation: Activation = None  # type: ignore[assignment]
+
     async def on_activate(self) -> None:
         """Load the record. Due times count from the moment when the app first ran with this job."""
-        context, definition = current.get(), type(self).__quorate__
-        assert context is not None, "components live in a running app"
-        assert definition is not None, "the class was declared by define_jobs"
-        self.running = context.running
-        self.job = definition.app.jobs[self.key]
+        self.job = self.scheduler.jobs[self.key]
+        self._owned, self._facilities = self._activation.owned, self._activation.facilities
         self.record = await self.state.get(Record, default=Record(time.time()))
         self.tasks: dict[str, asyncio.Task[None]] = {}
         self.returned: dict[str, str] = {}
@@ -146,7 +142,7 @@ class Jobs(Component[str]):
 
     def _show_problem(self, again: float) -> None:
         """Let ``quorate app status`` show whether the last run has failed, and when the job runs again."""
-        failure, key, problems = self.record.last_failure(), self._activation.key, self.running.problems
+        failure, key, problems = self.record.last_failure(), self._activation.key, self._facilities.problems
         if failure is None:
             problems.remove(self._owned, key, "run")
         else:
@@ -156,20 +152,17 @@ class Jobs(Component[str]):
             )  # fmt: skip
 
     async def _run(self, active: Active) -> None:
-        current.set(Context(self.running))
         run = Run(active.id, self.key, to_datetime(active.due), self.epoch, active.attempt)
-        error = ""
+        info = CallInfo("job", "jobs", run.id, self.key, {})
         self._owned.running_jobs += 1
         try:
-            await self.job.call(run, self.running)
-        except Exception as raised:
-            error = f"{type(raised).__name__}: {raised}"
-            _log.warning("the run %s failed", run.id, exc_info=raised)
+            error = await run_standalone(
+                self._facilities.runtime, info, f"the run {run.id}", lambda: self.job.call(run)
+            )
         finally:
             self._owned.running_jobs -= 1
-        self.returned[run.id] = error
-        if self.running.clock is not None:
-            self.running.clock.wake(self.key)
+        self.returned[run.id] = "" if error is None else f"{error.type}: {error.text}"
+        self.scheduler.wake(self.key)
 
     @call
     async def trigger(self) -> str:
@@ -178,8 +171,7 @@ class Jobs(Component[str]):
         id = f"{self.key}@{to_datetime(now).isoformat(timespec='microseconds')[:-6]}Z by hand"
         trigger(self.record, id, self.job.policy, now)
         await self.state.put(self.record)
-        if self.running.clock is not None:
-            self.running.clock.wake(self.key)
+        self.scheduler.wake(self.key)
         return id
 
     @read
@@ -188,17 +180,18 @@ class Jobs(Component[str]):
         return self.record
 
 
-def define_jobs(app: App) -> Definition:
+def define_jobs(app: Declarer) -> Definition:
     """Return the hidden component of an app that has jobs."""
-    return Definition(app, type("jobs", (Jobs,), {}), Declaration("sharded", SLOTS))
+    return Definition(app, type("jobs", (Jobs,), {}), Declaration("sharded", SLOTS), is_internal=True)
 
 
 @final
-class Clock:
+class Scheduler:
     """Wakes the jobs whose slots this worker owns."""
 
-    def __init__(self, running: Running, definition: Definition) -> None:
-        self._running = running
+    def __init__(self, host: Host, definition: Definition, jobs: Mapping[str, Job]) -> None:
+        self.jobs = jobs
+        self._host = host
         self._definition = definition
         self._due: dict[str, float] = {}
         self._stepping: set[str] = set()
@@ -212,11 +205,11 @@ class Clock:
 
     async def run(self) -> None:
         """Wake the jobs when they are due. Never returns."""
-        current.set(Context(self._running))
+        current.set(Context(self._host.facilities.runtime))
         while True:
             self._changed.clear()
             now = time.time()
-            for name in self._definition.app.jobs:
+            for name in self.jobs:
                 if not self._is_mine(name):
                     self._due.pop(name, None)
                 elif name not in self._stepping and self._due.get(name, 0.0) <= now:
@@ -232,9 +225,8 @@ class Clock:
                 pass
 
     def _is_mine(self, job: str) -> bool:
-        host = self._running.host
         slot = self._definition.slot_of(self._definition.encode_key(job))
-        owned = None if host is None else host.owned.get((self._definition.name, slot))
+        owned = self._host.owned.get((self._definition.name, slot))
         return owned is not None and not owned.closing
 
     async def _step(self, job: str) -> None:

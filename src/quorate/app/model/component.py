@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from quorate.app.state.view import State
+from quorate.app.model.clock import Alarm, Duration
+from quorate.app.model.state import State
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from quorate.app.hosting.activation import Activation, Timer
-    from quorate.app.hosting.host import OwnedSlot
-    from quorate.app.model.definition import Definition
-
 __all__ = ["Component"]
 
+P = ParamSpec("P")
 K = TypeVar("K")
 C = TypeVar("C", bound="Component[None]")
+
+
+class Home(Protocol):
+    """What a component asks of its activation."""
+
+    def every(self, seconds: Duration, function: Callable[[], Awaitable[None]]) -> Alarm: ...
+    async def remind(self, name: str, after: Duration | None, at: datetime | None) -> None: ...
+    async def forget(self, name: str) -> None: ...
+    async def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> None: ...
 
 
 class Component(Generic[K]):
     """Base class of all components. ``K`` is the type of their keys, and None for singletons and daemons.
 
     ``key`` identifies the activation. ``epoch`` grows with each owner of its slot: pass it to a database of your own
-    that refuses writes with a lower one. ``state`` is kept in the cluster.
+    that refuses writes with a lower one. ``state`` is kept in the app's store.
     """
 
     key: K
@@ -36,9 +43,8 @@ class Component(Generic[K]):
     schema: ClassVar[int] = 1
     """Version of the stored state. Raise it with each change that old values do not fit."""
 
-    __quorate__: ClassVar[Definition | None] = None
-    _activation: Activation
-    _owned: OwnedSlot
+    __quorate__: ClassVar[Any] = None  # its Definition
+    _activation: Home
 
     if not TYPE_CHECKING:  # for type checkers, components take no arguments
 
@@ -56,24 +62,32 @@ class Component(Generic[K]):
         """Convert a stored value of an earlier ``schema``, which consists of plain lists, dicts and numbers."""
         return value
 
-    def every(self, seconds: float, function: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
+    def every(self, seconds: Duration, function: Callable[[], Awaitable[None]]) -> Alarm:
         """Call a coroutine function at a fixed interval, as one of the calls of this key, until the key is deactivated.
 
         Returns a timer with ``cancel()``. Use :meth:`remind` for a call that has to outlive the activation.
         """
         return self._activation.every(seconds, function)
 
-    async def remind(self, name: str, *, after: float | None = None, at: datetime | None = None) -> None:
-        """Request a call of :meth:`on_reminder` ``after`` a number of seconds, or ``at`` a time.
+    async def remind(self, name: str, *, after: Duration | None = None, at: datetime | None = None) -> None:
+        """Request a call of :meth:`on_reminder` ``after`` a duration, or ``at`` a time.
 
-        The reminder is kept in the cluster until then, and survives the activation, its worker and a restart of the
+        The reminder is stored until then, and survives the activation, its worker and a restart of the
         whole app. It replaces an earlier one with the same name.
         """
-        await self._activation.running.reminders.remind(self, name, after, at)
+        await self._activation.remind(name, after, at)
 
     async def forget(self, name: str) -> None:
         """Delete the reminder with this name, if there is one."""
-        await self._activation.running.reminders.forget(self, name)
+        await self._activation.forget(name)
+
+    async def send(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
+        """Send a message to an idempotent method: ``await self.send(Account.at("ben").credit, 500)``.
+
+        The message is stored like a write. It takes effect in the receiver's state exactly once, after the earlier
+        messages from this key to that one. Raises Overloaded if the outbox of this key is full.
+        """
+        await self._activation.send(method, arguments, named)
 
     async def on_reminder(self, name: str) -> None:
         """Handle a reminder that is due, as one of the calls of this key. Called again after a pause if it raises.
@@ -85,8 +99,8 @@ class Component(Generic[K]):
         """Prepare the activation. Called once, before its first call."""
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Clean up after the last call. Not called if the process dies. ``reason``: "idle", "moved", "lost" or
-        "stopped".
+        """Clean up after the last call. Not called if the process dies. ``reason``: "idle", "moved", "lost",
+        "failed" or "stopped".
 
         ``deadline`` is in seconds of ``time.monotonic()``. After it, the next owner takes over.
         """
@@ -96,19 +110,39 @@ class Component(Generic[K]):
 
     @overload
     @classmethod
-    def at(cls: type[C], key: None = None, /, *, timeout: float = 5.0, node: str = "", worker: str = "") -> C: ...
+    def at(
+        cls: type[C],
+        key: None = None,
+        /,
+        *,
+        timeout: Duration = 5.0,
+        node: str = "",
+        worker: str = "",
+        idempotency_key: str | None = None,
+    ) -> C: ...
     @overload
     @classmethod
-    def at(cls, key: K, /, *, timeout: float = 5.0) -> Self: ...
+    def at(cls, key: K, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None) -> Self: ...
     @classmethod
-    def at(cls, key: Any = None, /, *, timeout: float = 5.0, node: str = "", worker: str = "") -> Any:
+    def at(
+        cls,
+        key: Any = None,
+        /,
+        *,
+        timeout: Duration = 5.0,
+        node: str = "",
+        worker: str = "",
+        idempotency_key: str | None = None,
+    ) -> Any:
         """Return a reference to the component with this key: ``await Cart.at("anna").add(item)``. The key may be on any
         worker.
 
         ``timeout``: seconds that each call may take, including all nested calls. ``node`` or ``worker`` selects a
-        daemon. Raises ConfigError outside of a running app, and InvalidArgument for a key of the wrong type.
+        daemon. With an ``idempotency_key``, any process can repeat an idempotent call and gets the first result.
+
+        Raises ConfigError outside of a running app, and InvalidArgument for a key of the wrong type.
         """
         definition = cls.__dict__.get("__quorate__")
         if definition is None:
             raise ConfigError(f"{cls.__name__} does not belong to an app: decorate it, as with @app.sharded()")
-        return definition.reference(key, timeout, node, worker)
+        return definition.reference(key, timeout, node, worker, idempotency_key)

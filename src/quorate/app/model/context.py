@@ -1,28 +1,98 @@
-"""The context of a running call: its app, its deadline, and the calls that led to it."""
+"""The context of running user code: its app, and what it shares with the calls that it makes."""
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
-if TYPE_CHECKING:
-    from quorate.app.running import Running
+from quorate.app.model.clock import Clock
+from quorate.app.model.extensions import Extensions
+from quorate.errors import QuorateError
 
-__all__ = ["Context", "current"]
+__all__ = ["MAYBE", "CallId", "Context", "IdempotencyKey", "Runtime", "current", "fingerprint"]
+
+IdempotencyKey: TypeAlias = tuple[str, int, int]
+"""The ``caller``, ``number`` and ``lowest`` of a :class:`CallId`, as a call carries them."""
+
+MAYBE: Final = "?"
+"""Prefix of a component in a chain that may not be waiting for the call, because a separate task made it."""
 
 
-class Context(msgspec.Struct, frozen=True, eq=False):
-    """The context in which the code of a component runs. Tasks that it starts inherit the context.
+def fingerprint(*parts: object) -> str:
+    """Return 32 hexadecimal digits that identify some texts, bytes and numbers."""
+    return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
 
-    ``deadline`` is in seconds of ``time.monotonic()``. ``chain`` lists the components whose calls are in progress,
-    outermost first: a call to one of them would wait for itself.
+
+class CallId(msgspec.Struct, gc=False):
+    """Identifies an idempotent call, also when it is repeated.
+
+    ``caller`` names the outermost caller, and after a slash the path of a nested call. ``number`` is that caller's
+    number for the outermost call, and all its calls below ``lowest`` have been answered. Calls with an
+    ``idempotency_key=`` and messages have the number 0, and ``caller`` alone identifies them.
     """
 
-    running: Running
+    caller: str
+    number: int
+    lowest: int
+    expires: float
+    """Until when the outermost call may be repeated, in seconds of ``time.monotonic()``."""
+    digest: bytes = b""
+    """Of the arguments, if a repetition could have other ones."""
+    counts: dict[str, int] | None = None
+
+    def nested(self, target: str) -> CallId:
+        """Return the id of the next call of one method of one key. A repetition derives the same ids."""
+        counts = self.counts = self.counts or {}
+        counts[target] = counts.get(target, 0) + 1
+        root, _, path = self.caller.partition("/")
+        return CallId(f"{root}/{fingerprint(path, target, counts[target])}", self.number, self.lowest, self.expires)
+
+
+@dataclass(frozen=True, slots=True)
+class Runtime:
+    """What user code needs of the running app."""
+
+    extensions: Extensions
+    loop: asyncio.AbstractEventLoop
+    threads: Executor
+    clock: Clock
+    reference: Callable[..., Any]
+    """Creates the references that ``at()`` returns."""
+
+
+class Context:
+    """The context of one invocation.
+
+    Its tasks and threads share this object, so they see when it ends: from then on they call and write as any other
+    code does.
+    """
+
+    runtime: Runtime
     deadline: float | None = None
+    """In seconds of ``time.monotonic()``."""
     chain: tuple[str, ...] = ()
+    """The components that wait for this invocation, outermost first. A call to one of them would wait for itself."""
+    task: asyncio.Task[Any] | None = None
+    """None during the first step."""
+    call_id: CallId | None = None
+    barrier: Callable[[], Awaitable[None]] | None = None
+    """Set if the invocation can see changes that are not durable yet. Waits until they are."""
+    refusal: QuorateError | None = None
+    """Why its writes are refused."""
+    is_read = False
+    has_called = False
+    has_written = False
+
+    def __init__(self, runtime: Runtime, deadline: float | None = None) -> None:
+        self.runtime = runtime
+        self.deadline = deadline
 
 
 current: Final[ContextVar[Context | None]] = ContextVar("quorate.app", default=None)

@@ -1,4 +1,4 @@
-"""A declared component: its kind, slots, methods and key type; and the references through which it is called."""
+"""A declared component: its kind, slots, methods and key type."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ import datetime
 import decimal
 import enum
 import inspect
+import logging
 import uuid
-from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar, final, get_args, get_origin
+from collections.abc import Callable
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, get_args, get_origin
 
 import msgspec
 
+from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
-from quorate.app.model.context import current
+from quorate.app.model.context import Runtime, current
+from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method, get_mark
 from quorate.app.model.slots import Declaration, Offer, Slot
-from quorate.app.state.view import Storage
-from quorate.client.flow import seconds
-from quorate.errors import ConfigError, InvalidArgument, QuorateError
+from quorate.errors import ConfigError, InvalidArgument
 from quorate.ring import hash64
 
-if TYPE_CHECKING:
-    from quorate.app.application import App
-    from quorate.app.calling.caller import Caller
+__all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
-__all__ = ["Definition", "Reference", "describe"]
+StateMode: TypeAlias = Literal["memory", "store", "own"]
+"""Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
 
 KEY_BYTES_MAX: Final = 1024
 _VALUES: Final = (
@@ -38,6 +38,16 @@ _VALUES: Final = (
     uuid.UUID,
 )
 
+_log = logging.getLogger("quorate.app")
+
+
+class Declarer(NamedTuple):
+    """What a component knows of its app. ``runtime`` raises ConfigError if the app does not run in this process."""
+
+    name: str
+    extensions: Extensions
+    runtime: Callable[[], Runtime]
+
 
 @final
 class Definition:
@@ -45,14 +55,16 @@ class Definition:
 
     def __init__(
         self,
-        app: App,
+        app: Declarer,
         cls: type[Component[Any]],
         declaration: Declaration,
         *,
-        passivate: float = 600.0,
-        state: Storage = "store",
+        passivate: Duration = 600.0,
+        state: StateMode = "store",
         max_active: int = 100_000,
         where: tuple[str, ...] = (),
+        pipeline: bool = False,
+        is_internal: bool = False,
     ) -> None:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
             raise ConfigError(f"{cls!r} is not a component: derive the class from Component[str] or another key type")
@@ -61,10 +73,15 @@ class Definition:
         self.cls: Final = cls
         self.name: Final = cls.__name__
         self.declaration: Final = declaration
-        self.passivate: Final = seconds(passivate)
+        self.passivate: Final = to_seconds(passivate, "passivate")
         self.state: Final = state
         self.max_active: Final = max_active
         self.where: Final = where
+        self.pipeline: Final = pipeline
+        self.extensions: Final = Extensions() if is_internal else app.extensions
+        """Middleware and observers do not see the calls of Quorate's own components."""
+        if state not in get_args(StateMode):
+            raise ConfigError(f"{self.name} has an invalid state={state!r}: expected 'store', 'memory' or 'own'")
         self.key_type: Final = _key_type(cls)
         if declaration.kind != "sharded" and self.key_type is not type(None):
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
@@ -74,14 +91,20 @@ class Definition:
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None
         self._dependencies: dict[str, type] | None = None
-        self._reference: type[Reference] | None = None
+        self._warnings: set[str] = set()
+
+    def warn_once(self, text: str) -> None:
+        """Log a mistake in the component's code, the first time that it occurs."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            _log.warning("%s: %s", self.name, text)
 
     @property
     def methods(self) -> dict[str, Method]:
         """The methods that other processes can call. Their types are resolved on first use."""
         if self._methods is None:
             methods = {
-                name: Method(self.name, name, function)
+                name: Method(self.name, name, function, self.extensions.codec)
                 for name, function in inspect.getmembers(self.cls, inspect.isfunction)
                 if get_mark(function) is not None
             }
@@ -151,7 +174,9 @@ class Definition:
         """Return the slot of a key, which never changes."""
         return (hash64(key) >> 32) * self.declaration.slots >> 32
 
-    def reference(self, key: Any, timeout: float, node: str, worker: str) -> Reference:
+    def reference(
+        self, key: Any, timeout: Duration, node: str = "", worker: str = "", idempotency_key: str | None = None
+    ) -> Any:
         """Return the reference for :meth:`Component.at`."""
         data = self.encode_key(key)
         slot: Slot = node or worker
@@ -163,34 +188,14 @@ class Definition:
             raise InvalidArgument(f"{self.name} is not a daemon: write {self.name}.at() without node= and worker=")
         else:
             slot = self.slot_of(data)
-        if self._reference is None:
-            methods = {name: _remote_method(method) for name, method in self.methods.items()}
-            self._reference = type(f"{self.name}Reference", (Reference,), {"__slots__": (), **methods})
+        if idempotency_key is not None and not (isinstance(idempotency_key, str) and idempotency_key):
+            raise InvalidArgument(f"invalid idempotency_key={idempotency_key!r}: expected text that is not empty")
         context = current.get()
-        running = context.running if context is not None else self.app.running
-        return self._reference(self, running.caller, data, slot, seconds(timeout))
-
-
-class Reference:
-    """A component as its callers see it: the methods that are marked, and nothing else."""
-
-    __slots__ = ("caller", "definition", "key", "slot", "timeout")
-
-    def __init__(self, definition: Definition, caller: Caller, key: bytes, slot: Slot, timeout: float) -> None:
-        self.definition = definition
-        self.caller = caller
-        self.key = key
-        self.slot = slot
-        self.timeout = timeout
-
-    def __getattr__(self, name: str) -> Any:
-        raise AttributeError(
-            f"{self!r} has no method {name!r} that can be called from outside; there are: "
-            f"{', '.join(self.definition.methods) or 'none'}. Mark methods with @call, @read, @cast or @stream"
-        )
-
-    def __repr__(self) -> str:
-        return describe(self.definition, self.key, self.slot)
+        if context is not None and context.runtime.extensions is self.app.extensions:
+            runtime = context.runtime
+        else:
+            runtime = self.app.runtime()
+        return runtime.reference(self, data, slot, to_seconds(timeout, "timeout"), idempotency_key)
 
 
 def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:
@@ -201,34 +206,6 @@ def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:
         except ValueError:  # the caller declares another key type
             return f"{definition.name} {key!r}"
     return definition.name if isinstance(slot, int) else f"{definition.name} on {slot}"
-
-
-def add_reference(error: QuorateError, reference: Reference) -> None:
-    """Prefix an error with the component and key that were called, unless it names them already."""
-    if repr(reference) not in str(error):
-        error.args = (f"{reference!r}: {error}", *error.args[1:])
-
-
-def _remote_method(method: Method) -> Callable[..., Any]:
-    """Return the method of a reference that calls this method of the component."""
-    if method.kind == "stream":
-
-        def stream(self: Reference, *arguments: Any, **named: Any) -> AsyncIterator[Any]:
-            return self.caller.stream(self, method, arguments, named)
-
-        return stream
-
-    if method.is_exactly_once:
-
-        def call_once(self: Reference, *arguments: Any, **named: Any) -> Coroutine[Any, Any, Any]:
-            return self.caller.call_once(self, method, arguments, named)
-
-        return call_once
-
-    def call(self: Reference, *arguments: Any, **named: Any) -> Coroutine[Any, Any, Any]:
-        return self.caller.call(self, method, arguments, named)
-
-    return call
 
 
 def _check_hooks(cls: type[Component[Any]]) -> None:

@@ -7,7 +7,6 @@ connections.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import re
@@ -16,6 +15,7 @@ from typing import (
     Any,
     Final,
     Literal,
+    NamedTuple,
     ParamSpec,
     Protocol,
     TypeAlias,
@@ -28,8 +28,10 @@ from typing import (
 
 import msgspec
 
-from quorate.app.model.context import current
-from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
+from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.app.model.functions import call_function
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded
 from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "stream"]
@@ -40,7 +42,18 @@ Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 
 ARGUMENTS_BYTES_MAX: Final = VALUE_BYTES_MAX + 32_768
 """Longest arguments of a call: the largest value and some more."""
+CAST_SECONDS: Final = 600.0
+RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
+
+
+class Mark(NamedTuple):
+    """What the decorator of a method says about it."""
+
+    kind: Kind
+    idempotent: bool = False
+    timeout: float | None = None
+    retention: float = RETENTION_SECONDS
 
 
 class Decorator(Protocol):
@@ -52,29 +65,26 @@ class Decorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
 
-def _mark(function: Callable[..., Any], kind: Kind, idempotent: bool = False) -> Any:
+def _mark(function: Callable[..., Any], mark: Mark) -> Any:
+    kind = mark.kind
     if not inspect.isfunction(function):
         raise ConfigError(f"@{kind} decorates a method, not {function!r}: write it directly above `async def`")
     if kind != "stream" and not inspect.iscoroutinefunction(function):
         if inspect.isasyncgenfunction(function):
             raise ConfigError(f"{function.__qualname__} yields values: decorate it with @stream instead of @{kind}")
-        function = _run_in_thread(function)
-    elif kind == "stream" and not inspect.isasyncgenfunction(function):
+        function = _as_coroutine_function(function)
+    elif kind != "stream" and hasattr(function, "__wrapped__"):  # a decorator may return the coroutine unawaited
+        function = _as_coroutine_function(function)
+    elif kind == "stream" and not inspect.isasyncgenfunction(inspect.unwrap(function, stop=inspect.isasyncgenfunction)):
         raise ConfigError(f"{function.__qualname__} does not yield: a @stream is an `async def` with `yield`")
-    setattr(function, _MARK, (kind, idempotent))
+    setattr(function, _MARK, mark)
     return function
 
 
-def _run_in_thread(function: Callable[P, R]) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Wrap a plain function in a coroutine function that runs it in the bounded thread pool of its app."""
-
+def _as_coroutine_function(function: Callable[..., Any]) -> Any:
     @functools.wraps(function)
-    async def run(*arguments: P.args, **named: P.kwargs) -> R:
-        context = current.get()
-        pool = None if context is None else context.running.threads
-        return await asyncio.get_running_loop().run_in_executor(
-            pool, functools.partial(function, *arguments, **named)
-        )  # fmt: skip
+    async def run(*arguments: Any, **named: Any) -> Any:
+        return await call_function(function, *arguments, **named)
 
     return run
 
@@ -84,16 +94,27 @@ def call(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Corout
 @overload
 def call(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
-def call(*, idempotent: bool = False) -> Decorator: ...
-def call(function: Callable[..., Any] | None = None, /, *, idempotent: bool = False) -> Any:
+def call(
+    *, idempotent: bool = False, timeout: Duration | None = None, retention: Duration = RETENTION_SECONDS
+) -> Decorator: ...
+def call(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    idempotent: bool = False,
+    timeout: Duration | None = None,
+    retention: Duration = RETENTION_SECONDS,
+) -> Any:
     """Mark a method that other processes may call. Calls of one key run one at a time.
 
-    ``idempotent``: a call with an unknown outcome is sent again within its deadline. It still takes effect only once,
-    because its result is stored in the same transaction as the state that it writes.
+    * ``idempotent``: the call is a transaction. Its state, reminders, messages and result are stored together or not at
+      all. After an unknown outcome it is sent again, and still takes effect once.
+    * ``timeout``: the time limit of the method, instead of the deadline of its caller.
+    * ``retention``: how long the result of a call with an ``idempotency_key`` is kept.
     """
-    if function is None:
-        return lambda function: _mark(function, "call", idempotent)
-    return _mark(function, "call", idempotent)
+    limit = None if timeout is None else to_seconds(timeout, "timeout")
+    mark = Mark("call", idempotent, limit, to_seconds(retention, "retention"))
+    return functools.partial(_mark, mark=mark) if function is None else _mark(function, mark)
 
 
 @overload
@@ -102,31 +123,34 @@ def read(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Corout
 def read(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 def read(function: Callable[..., Any], /) -> Any:
     """Mark a method that changes nothing. Reads of one key may run at the same time, but never during a call."""
-    return _mark(function, "read", True)
+    return _mark(function, Mark("read", True))
 
 
-def cast(function: Callable[P, Coroutine[Any, Any, None]], /) -> Callable[P, Coroutine[Any, Any, None]]:
-    """Mark a method whose callers do not wait for it: awaiting it returns once the message is sent.
+@overload
+def cast(function: Callable[P, Coroutine[Any, Any, None] | None], /) -> Callable[P, Coroutine[Any, Any, None]]: ...
+@overload
+def cast(*, timeout: Duration = CAST_SECONDS) -> Decorator: ...
+def cast(function: Callable[..., Any] | None = None, /, *, timeout: Duration = CAST_SECONDS) -> Any:
+    """Mark a method whose callers do not wait for it: awaiting it returns once the cast is sent.
 
-    The message is delivered at most once, and failures are not reported.
+    A cast runs at most once, for at most ``timeout``. Its worker logs a failure, and the caller does not learn of it.
     """
-    marked: Callable[P, Coroutine[Any, Any, None]] = _mark(function, "cast")
-    return marked
+    mark = Mark("cast", timeout=to_seconds(timeout, "timeout"))
+    return functools.partial(_mark, mark=mark) if function is None else _mark(function, mark)
 
 
 def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncIterator[R]]:
     """Mark an async generator. Its caller iterates with ``async for``, and the generator waits for slow callers."""
-    marked: Callable[P, AsyncIterator[R]] = _mark(function, "stream")
+    marked: Callable[P, AsyncIterator[R]] = _mark(function, Mark("stream"))
     return marked
 
 
-def get_mark(function: object) -> tuple[Kind, bool] | None:
-    """Return the kind of a method and whether it is idempotent; None if other processes cannot call it."""
-    mark: tuple[Kind, bool] | None = getattr(function, _MARK, None)
+def get_mark(function: object) -> Mark | None:
+    """Return the mark of a method; None if other processes cannot call it."""
+    mark: Mark | None = getattr(function, _MARK, None)
     return mark
 
 
-_encoder: Final = msgspec.msgpack.Encoder()
 _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 
 
@@ -134,12 +158,14 @@ _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 class Method:
     """A marked method, as both the caller and the worker use it."""
 
-    def __init__(self, component: str, name: str, function: Callable[..., Any]) -> None:
+    def __init__(self, component: str, name: str, function: Callable[..., Any], codec: Codec) -> None:
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
         self.component: Final = component
         self.name: Final = name
-        self.kind, self.idempotent = mark
+        self.kind, self.idempotent, self.timeout, self.retention = mark
+        self.encode: Final = codec.encode
+        self._codec = codec
         self.is_read: Final = self.kind == "read"
         self.is_cast: Final = self.kind == "cast"
         self.is_stream: Final = self.kind == "stream"
@@ -166,9 +192,9 @@ class Method:
             result = hints.get("return", Any)
             if self.kind == "stream":
                 result = (get_args(result) or (Any,))[0]
-            self._arguments: Final = msgspec.msgpack.Decoder(arguments)
-            self._all_arguments: Final = msgspec.msgpack.Decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
-            self._result: Final = msgspec.msgpack.Decoder(result)
+            self._arguments: Final = codec.decoder(arguments)
+            self._all_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
+            self._result: Final = codec.decoder(result)
         except (NameError, TypeError) as error:
             raise ConfigError(
                 f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
@@ -186,8 +212,8 @@ class Method:
         if named or len(arguments) != len(self._names):
             arguments = self._bind(arguments, named)
         try:
-            data = _encoder.encode(arguments)
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            data = self.encode(arguments)
+        except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{self.shown}: an argument cannot be encoded: {error}") from None
         if len(data) > ARGUMENTS_BYTES_MAX:
             raise LimitExceeded(
@@ -195,6 +221,10 @@ class Method:
                 "store the data elsewhere and pass a reference to it"
             )
         return data
+
+    def digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Return a digest of arguments that can be encoded."""
+        return self._codec.digest(self._bind(arguments, named))
 
     def _bind(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
         if len(arguments) > len(self._names):
@@ -248,16 +278,14 @@ class Method:
             problem = problem.replace("Expected `object`", f"Expected `{annotated.__name__}`")
         return f"{name}{rest}: {problem}"
 
-    def encode_result(self, result: Any) -> bytes:
-        """Encode a result. Raises TypeError if msgspec cannot encode it."""
-        return _encoder.encode(result)
-
     def decode_result(self, data: msgspec.Raw | bytes) -> Any:
-        """Decode a result into the annotated type. Raises InvalidArgument if it has another type."""
+        """Decode a result into the annotated type. Raises CallFailed otherwise, because the method has run."""
         try:
             return self._result.decode(data)
         except msgspec.DecodeError as error:
-            raise InvalidArgument(
+            raise CallFailed(
                 f"{self.shown} returned something that does not fit its annotation here: {error}; correct the method "
-                "or its annotation, or restart workers that run another version of the program"
+                "or its annotation, or restart workers that run another version of the program",
+                type="TypeError",
+                text=str(error),
             ) from None

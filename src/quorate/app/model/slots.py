@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "claim_key"]
+__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "claim_key", "place_of"]
 
 Slot: TypeAlias = int | str
 """A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
@@ -47,3 +47,8 @@ def claim_key(component: str, slot: Slot) -> str:
     ('live/claims/Cart/17', 'live/claims/Metrics/@host-1')
     """
     return f"{CLAIMS}{component}/{slot if isinstance(slot, int) else '@' + slot}"
+
+
+def place_of(slot: Slot) -> str:
+    """Return the node or worker of a daemon. Numbered slots have none: their number changes in a migration."""
+    return slot if isinstance(slot, str) else ""

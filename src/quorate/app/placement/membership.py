@@ -13,21 +13,19 @@ import logging
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, Protocol, TypeAlias, final
 
 import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.hosting.host import Host, OwnedSlot
-from quorate.app.hosting.incoming import SendAnswer
-from quorate.app.hosting.problems import PROBLEMS
 from quorate.app.model.slots import Claim, Declaration, SlotId, claim_key
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
-from quorate.app.placement.table import PLANS, WORKERS, Worker, component_key
+from quorate.app.placement.table import PLANS, WORKERS, Worker, component_key, encode_declaration
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
-from quorate.app.transport.wire import HandOver, Reply
+from quorate.app.transport.wire import HandOver, Reply, SendAnswer
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
 
 __all__ = ["Membership"]
@@ -54,6 +52,28 @@ AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 _log = logging.getLogger("quorate.app")
 
 
+class OwnedSlot(Protocol):
+    """A slot that this worker owns."""
+
+    slot_id: SlotId
+    epoch: int
+
+
+class Host(Protocol):
+    """The part of a worker that serves its slots; see hosting/host.py."""
+
+    is_alive: Callable[[], bool]
+    take_over: Callable[[HandOver, SendAnswer], None]
+
+    @property
+    def owned(self) -> Mapping[SlotId, OwnedSlot]: ...
+    def own(self, slot_id: SlotId, epoch: int) -> None: ...
+    def runs_jobs(self, slot_id: SlotId) -> bool: ...
+    def close(self, owned: Any, reason: str, seconds: float) -> asyncio.Future[None]: ...
+    def disown(self, owned: Any, successor: Claim | None = None) -> None: ...
+    def drop_all(self) -> None: ...
+
+
 @final
 class Membership:
     """This process as a worker of the app."""
@@ -68,6 +88,8 @@ class Membership:
         *,
         ttl: float,
         hand_over: AskToTakeOver,
+        excludes_older: bool = False,
+        check: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.worker = worker
         """The row that other workers see. It has no name until the worker has joined for the first time."""
@@ -76,6 +98,8 @@ class Membership:
         self._host = host
         self._declarations = declarations
         self._ttl = ttl
+        self._check = check
+        self._excludes_older = excludes_older
         self._ask_to_take_over = hand_over
         host.take_over = self._receive_slots
         self._placer: Placer | None = None
@@ -107,6 +131,8 @@ class Membership:
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
             await self._register_name(session)
+            if self._check is not None:  # the state may have been migrated while this worker was paused
+                await self._check()
         except BaseException:
             await session.close()
             raise
@@ -135,15 +161,19 @@ class Membership:
         key = WORKERS + worker.name
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
-        committed = await (
+        is_marked = self._excludes_older or bool(table.marked)
+        committed = await commit_with_reserve(
             self._client.transaction()
             .when(op.missing(key), *(op.missing(component_key(name)) for name in new))
             .then(
                 op.put(key, _encode(worker), owned=True),
-                *(op.put(component_key(name), msgspec.json.encode(declaration)) for name, declaration in new.items()),
+                *(
+                    op.put(component_key(name), encode_declaration(declaration, is_marked=is_marked))
+                    for name, declaration in new.items()
+                ),
             )
-            .otherwise(op.get(key))
-            .commit(session=session)
+            .otherwise(op.get(key)),
+            session=session,
         )
         if not committed:
             if committed.results[0] is not None:
@@ -163,15 +193,15 @@ class Membership:
         """Change the row that other workers see. Returns the revision."""
         self.worker = msgspec.structs.replace(self.worker, **changes)
         row = op.put(WORKERS + self.worker.name, _encode(self.worker), owned=True)
-        return (await self._client.transaction().then(row).commit(session=session)).revision
+        return (await commit_with_reserve(self._client.transaction().then(row), session=session)).revision
 
-    async def write_problems(self, value: bytes | None) -> None:
-        """Write or delete the row with the problems of this worker, which disappears with its session."""
-        session, key = self._session, PROBLEMS + self.worker.name
+    async def publish(self, prefix: str, value: bytes | None) -> None:
+        """Write or delete a row that is named after this worker, and disappears with its session."""
+        session, key = self._session, prefix + self.worker.name
         if session is None:
             raise SessionLost("the worker joins again")
         operation = op.delete(key) if value is None else op.put(key, value, owned=True)
-        await self._client.transaction().then(operation).commit(session=session)
+        await commit_with_reserve(self._client.transaction().then(operation), session=session)
 
     async def _run(self) -> None:
         while True:
@@ -235,10 +265,10 @@ class Membership:
     # Decisions
 
     async def _write_plan(self, write: PlanWrite) -> None:
+        key = PLANS + write.component
+        unchanged = self._client.transaction().when(op.mod_revision(key) == write.expected_revision)
         try:
-            await self._client.compare_and_set(
-                PLANS + write.component, write.plan.to_bytes(), write.expected_revision
-            )  # fmt: skip
+            await commit_with_reserve(unchanged.then(op.put(key, write.plan.to_bytes())))
         except QuorateError as error:
             _log.warning("cannot write the plan of %s: %s", write.component, error)
 
@@ -250,11 +280,11 @@ class Membership:
             keys = [claim_key(*slot_id) for slot_id in slot_ids]
             revision = self._watcher.table.revision
             try:
-                committed = await (
+                committed = await commit_with_reserve(
                     self._client.transaction()
                     .when(*map(op.missing, keys))
-                    .then(*(op.put(key, mine, owned=True) for key in keys))
-                    .commit(session=session)
+                    .then(*(op.put(key, mine, owned=True) for key in keys)),
+                    session=session,
                 )
                 rows = [] if committed else (await self._client.transaction().then(*map(op.get, keys)).commit()).results
             except SessionLost:
@@ -313,14 +343,8 @@ class Membership:
 
         No slot waits for a slow one, but slots that are ready at nearly the same time share a transaction.
         """
-        closed: list[OwnedSlot] = []
-        closing: dict[asyncio.Future[None], OwnedSlot] = {}
-        for owned in slots:
-            if owned.activations:
-                closing[asyncio.ensure_future(self._host.close(owned, "moved", HANDOVER_SECONDS))] = owned
-            else:
-                owned.closing = owned.is_moving = True
-                closed.append(owned)
+        closing = {self._host.close(owned, "moved", HANDOVER_SECONDS): owned for owned in slots}
+        closed = [closing.pop(task) for task in list(closing) if task.done()]
         while closed or closing:
             if not closed:
                 await asyncio.wait(closing, return_when=asyncio.FIRST_COMPLETED)
@@ -363,7 +387,7 @@ class Membership:
         self._changed.set()
 
     async def _delete_claims(self, session: Session, slots: list[OwnedSlot]) -> None:
-        epochs = {owned.claim: owned.epoch for owned in slots}
+        epochs = {claim_key(*owned.slot_id): owned.epoch for owned in slots}
         while epochs and session.alive:
             try:
                 epochs = await self._delete(epochs, session)

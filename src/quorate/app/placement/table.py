@@ -23,6 +23,11 @@ from quorate.ring import SlotMap
 
 __all__ = ["LIVE", "Table", "Worker", "component_key"]
 
+FORMAT: Final = 2
+"""The version of stored state and of calls that this worker understands."""
+MARKER: Final = ", for Quorate 0.2 and later"
+"""Ends the stored kind of a component that older workers must not host; see formats.py."""
+
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"
@@ -54,6 +59,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     It is updated while another worker is leaving."""
     joined: int = 0
     session: int = 0
+    format: int = 1
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)
@@ -65,6 +71,11 @@ def component_key(component: str) -> str:
     return COMPONENTS + component
 
 
+def encode_declaration(declaration: Declaration, *, is_marked: bool) -> bytes:
+    """Return the row of a component."""
+    return msgspec.json.encode(Declaration(declaration.kind + MARKER * is_marked, declaration.slots))
+
+
 class Table:
     """The workers, plans and claims of one app as of ``revision``."""
 
@@ -72,6 +83,8 @@ class Table:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
         self.declarations: dict[str, Declaration] = {}
+        self.marked: set[str] = set()
+        """The components whose declarations have the marker."""
         self.plans: dict[str, SlotMap] = {}
         self.plan_revisions: dict[str, int] = {}
         self.claims: dict[str, dict[Slot, Claim]] = {}
@@ -115,7 +128,11 @@ class Table:
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
         elif name.startswith(COMPONENTS):
-            self.declarations[name[len(COMPONENTS) :]] = _declaration_decoder.decode(value)
+            component, stored = name[len(COMPONENTS) :], _declaration_decoder.decode(value)
+            self.declarations[component] = Declaration(stored.kind.removesuffix(MARKER), stored.slots)
+            self.marked.discard(component)
+            if stored.kind.endswith(MARKER):
+                self.marked.add(component)
         elif name.startswith(CORDONS):
             self.cordons.add(name[len(CORDONS) :])
         elif name.startswith(DRAINS):
@@ -139,6 +156,7 @@ class Table:
             self.plan_revisions.pop(name[len(PLANS) :], None)
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
+            self.marked.discard(name[len(COMPONENTS) :])
         elif name.startswith(CORDONS):
             self.cordons.discard(name[len(CORDONS) :])
         elif name.startswith(DRAINS):

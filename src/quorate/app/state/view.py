@@ -1,232 +1,382 @@
-"""The state of one key, stored in the cluster and fenced: only the owner of its slot can write it.
+"""The state of a key as one instance of a component sees it: ``self.state``, its maps, reminders and messages.
 
-One row of the store contains the value, the version of its schema, and the results of idempotent calls that may be sent
-again. A state is therefore written together with the result of the call that changed it, or not at all.
+The current context decides what a write does. In an idempotent call it joins the call's transaction; in an interrupted
+invocation it is refused; elsewhere it is a commit of its own.
+
+An instance may keep copies of its state in attributes. So whenever a write is dropped or its outcome is unknown, the
+view becomes *stale*: it refuses all further writes, and the instance is replaced.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from typing import Any, Final, Literal, TypeAlias, TypeVar, final
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final, TypeVar, final
+from urllib.parse import quote
 
 import msgspec
 
-from quorate.aio import Client
-from quorate.api import op
-from quorate.app.model.context import current
-from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, Rejected, Unsupported
+from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.model.context import Context, current
+from quorate.app.model.definition import Definition
+from quorate.app.model.state import State, StateMap
+from quorate.app.state.changes import Changes, Entries
+from quorate.app.state.head import Head
+from quorate.app.state.key import Batch, KeyState
+from quorate.app.state.messages import StoredMessage
+from quorate.app.state.store import Entry
+from quorate.client.keys import prefix_end
+from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
-__all__ = ["STATE", "IdempotencyKey", "State", "Storage", "Stored"]
+__all__ = ["StateView"]
 
 T = TypeVar("T")
 
-STATE: Final = "state/"
-RESULTS_MAX: Final = 1000
-"""Highest number of results of idempotent calls that are stored with one key."""
-KEPT_SECONDS: Final = 60.0
-"""How long the result of an idempotent call is kept after the caller's deadline, because the clocks of workers may
-differ."""
-
-IdempotencyKey: TypeAlias = tuple[str, int, int]
-"""Identifies an idempotent call: the id of the caller, the caller's number for the call, and the lowest number among
-the caller's calls in flight."""
-
-
-Storage: TypeAlias = Literal["memory", "store", "own"]
-"""Where a component keeps its state: only in the activation, in the cluster, or in a database of its own."""
-
-
-class Result(msgspec.Struct, array_like=True, frozen=True):
-    """The result of an idempotent call."""
-
-    caller: str
-    number: int
-    expires: float
-    value: msgspec.Raw
-
-
-class Stored(msgspec.Struct, array_like=True, frozen=True):
-    """The row of a key. ``value`` is empty if the value was deleted but results have to be kept."""
-
-    schema: int
-    value: tuple[msgspec.Raw, ...]
-    results: tuple[Result, ...] = ()
-
-
-_encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final = msgspec.msgpack.Decoder(Stored)
-_EMPTY: Final = Stored(0, ())
+OUTBOX_MAX: Final = 10_000
+"""The most messages that wait in the outbox of one key."""
+PAGE_ITEMS: Final = 256
+MAP_NAME_BYTES_MAX: Final = 100
+MAP_KEY_BYTES_MAX: Final = 512
 
 
 @final
-class State:
-    """The ``self.state`` of a component: one value of any type that msgspec can encode.
-
-    The row is read once per activation. After that, the activation knows it, because no other process can write it.
-    During an idempotent call, writes are delayed until the call returns, and are then stored together with its
-    result.
-    """
+class StateView(State):
+    """The ``self.state`` of one instance. ``on_stale`` is called when the instance has to be replaced."""
 
     __slots__ = (
-        "_claim", "_client", "_epoch", "_idempotency_key", "_key", "_pending", "_revision", "_schema", "_shown",
-        "_storage", "_stored", "_upgrade", "in_doubt",
+        "_changes", "_ended", "_failures", "_memory", "_on_stale", "_owner", "definition", "key", "pending", "refusal",
+        "reminding",
     )  # fmt: skip
 
-    def __init__(
-        self,
-        client: Client,
-        storage: Storage,
-        shown: str,
-        key: bytes,
-        claim: str,
-        epoch: int,
-        schema: int,
-        upgrade: Callable[[int, Any], Any],
-    ) -> None:
-        self._client = client
-        self._storage = storage
-        self._shown = shown
-        self._key = key
-        self._claim = claim
-        self._epoch = epoch
-        self._schema = schema
-        self._upgrade = upgrade
-        self._revision: int | None = None
-        self._stored = _EMPTY
-        self._idempotency_key: IdempotencyKey | None = None
-        self._pending: Stored | None = None
-        self.in_doubt = False
-        """Whether the outcome of a write is unknown. The activation then ends, and the next one reads the row again."""
+    def __init__(self, key: KeyState, definition: Definition, on_stale: Callable[[], None]) -> None:
+        self.key = key
+        self.definition = definition
+        self.refusal: QuorateError | None = None
+        """Why this instance may not write any more."""
+        self.pending: Batch | None = None
+        """The last commit of this instance, until it has ended."""
+        self.reminding: bytes | None = None
+        """The reminder that is being delivered, unless its handler has replaced or deleted it."""
+        self._on_stale = on_stale
+        self._memory: tuple[msgspec.Raw, ...] = ()
+        self._owner: Context | None = None
+        self._changes: Changes | None = None
+        self._failures = 0
+        self._ended: asyncio.Event | None = None
 
-    def _patience(self) -> float:
-        """Return the client's timeout, or the time until the deadline of the running call if that is longer."""
-        context = current.get()
-        usual = self._client._core.timeout
-        if context is None or context.deadline is None:
-            return usual
-        return max(context.deadline - time.monotonic(), usual)
-
-    async def _load(self) -> None:
-        if self._storage == "own":
-            raise ConfigError(
-                f"{self._shown} is declared with state='own', so it keeps its state itself: see self.epoch"
-            )
-        row = await self._client.get(self._key, timeout=self._patience()) if self._storage == "store" else None
-        if row is not None:
-            try:
-                self._stored = _decoder.decode(row.value)
-            except msgspec.DecodeError as error:
-                raise InvalidArgument(
-                    f"the stored state of {self._shown} cannot be read: {error}. Something else has written the key "
-                    f"{self._key!r}: delete it, or restore a snapshot"
-                ) from None
-        self._revision = 0 if row is None else row.mod_revision
+    # The value
 
     async def get(self, type: type[T], *, default: T) -> T:
-        """Return the stored value as ``type``, or ``default`` if there is none.
-
-        Raises InvalidArgument if the stored value does not fit the type, Unsupported if a later version wrote it.
-        """
-        if self._revision is None:
-            await self._load()
-        stored = self._pending or self._stored
-        if not stored.value:
+        """See :class:`State`."""
+        cls, codec = self.definition.cls, self.definition.extensions.codec
+        schema, value = await self._read_value()
+        if not value:
             return default
-        if stored.schema > self._schema:
+        if schema > cls.schema:
             raise Unsupported(
-                f"the state of {self._shown} has schema {stored.schema}, and this worker knows {self._schema}: run the "
+                f"the state of {self.key.shown} has schema {schema}, and this worker knows {cls.schema}: run the "
                 "later version of the program on all workers"
             )
         try:
-            if stored.schema == self._schema:
-                return msgspec.msgpack.decode(stored.value[0], type=type)
-            return msgspec.convert(self._upgrade(stored.schema, msgspec.msgpack.decode(stored.value[0])), type)
+            if schema == cls.schema:
+                result: T = codec.decode(value[0], type)
+            else:
+                result = codec.convert(cls.upgrade(schema, codec.decode(value[0])), type)
         except msgspec.DecodeError as error:
             raise InvalidArgument(
-                f"the stored state of {self._shown} does not fit {getattr(type, '__name__', type)}: {error}. Raise "
+                f"the stored state of {self.key.shown} does not fit {getattr(type, '__name__', type)}: {error}. Raise "
                 "`schema` of the component and convert old values in upgrade()"
             ) from None
+        return result
+
+    async def _read_value(self) -> tuple[int, tuple[msgspec.Raw, ...]]:
+        if self._is_in_memory():
+            return self.definition.cls.schema, self._memory
+        if not self.key.is_loaded:
+            await self.key.load()
+        changes = self.transaction()
+        if changes is not None and "value" in changes.fields:
+            return changes.fields["schema"], changes.fields["value"]
+        head = self.head()
+        return head.schema, head.value
 
     async def put(self, value: Any) -> None:
-        """Store a value. Raises Moved if this worker does not own the key any more; nothing was written then."""
-        try:
-            data = msgspec.Raw(_encoder.encode(value))
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise InvalidArgument(f"the new state of {self._shown} cannot be encoded: {error}") from None
-        await self._set((data,))
+        """See :class:`State`."""
+        await self._write_value((msgspec.Raw(self.encode(value)),))
 
     async def delete(self) -> None:
-        """Delete the stored value. Raises Moved as :meth:`put` does."""
-        await self._set(())
+        """See :class:`State`."""
+        await self._write_value(())
 
-    async def _set(self, value: tuple[msgspec.Raw, ...]) -> None:
-        if self._revision is None:
-            await self._load()
-        stored = Stored(self._schema, value, self._stored.results)
-        if self._idempotency_key is not None:
-            self._pending = stored
-        else:
-            await self._write(stored)
-
-    async def _write(self, stored: Stored) -> None:
-        if self.in_doubt:
-            raise Rejected(f"an earlier write of {self._shown} has an unknown outcome; the next call reads it again")
-        if self._storage == "memory":
-            self._stored = stored
+    async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
+        if self._is_in_memory():
+            self.edit()
+            self._memory = value
             return
-        is_empty = not stored.value and not stored.results
-        operation: op.Operation[Any] = op.delete(self._key)
-        if not is_empty:
-            operation = op.put(self._key, _encoder.encode(stored))
-        self.in_doubt = True  # until the outcome is known
-        committed = await (
-            self._client.transaction()
-            .when(op.create_revision(self._claim) == self._epoch, op.mod_revision(self._key) == (self._revision or 0))
-            .then(operation)
-            .commit(timeout=self._patience())
-        )
-        if not committed:
-            raise Moved(
-                f"{self._shown} does not belong to this worker any more (epoch {self._epoch}), so its state was not "
-                "written"
+        if not self.key.is_loaded:
+            await self.prepare()
+        changes = self.edit()
+        changes.fields.update(schema=self.definition.cls.schema, value=value)
+        await self.save(changes)
+
+    def _is_in_memory(self) -> bool:
+        if self.definition.state == "own":
+            raise ConfigError(
+                f"{self.key.shown} is declared with state='own', so it keeps its state itself: see self.epoch"
             )
-        self.in_doubt = False
-        self._revision = 0 if is_empty else committed.revision
-        self._stored = stored
+        return self.definition.state == "memory"
 
-    # Idempotent calls
+    def encode(self, value: Any) -> bytes:
+        """Encode a value to be stored. Raises InvalidArgument."""
+        try:
+            return self.definition.extensions.codec.encode(value)
+        except ENCODING_ERRORS as error:
+            raise InvalidArgument(f"the new state of {self.key.shown} cannot be encoded: {error}") from None
 
-    async def begin(self, key: IdempotencyKey) -> msgspec.Raw | None:
-        """Start an idempotent call. Returns its result if it has been done before; else, writes are delayed until
-        :meth:`finish`."""
-        if self._revision is None:
-            await self._load()
-        for result in self._stored.results:
-            if (result.caller, result.number) == key[:2]:
-                return result.value
-        self._idempotency_key = key
-        return None
+    # Entries
 
-    async def finish(self, value: bytes, left_seconds: float) -> None:
-        """Write the delayed state together with the result of the call. If the call wrote nothing, its result is not
-        stored."""
-        key, pending = self._idempotency_key, self._pending
-        self.abandon()
-        if key is None or pending is None:
-            return
-        caller, number, lowest = key
-        now = time.time()
-        kept = [
-            result
-            for result in self._stored.results
-            if result.expires > now and (result.caller != caller or result.number >= lowest)
-        ]
-        if len(kept) >= RESULTS_MAX:
-            raise Overloaded(f"{RESULTS_MAX} idempotent calls of {self._shown} are under way; send fewer at a time")
-        new_result = Result(caller, number, now + max(left_seconds, 0.0) + KEPT_SECONDS, msgspec.Raw(value))
-        await self._write(Stored(pending.schema, pending.value, (*kept, new_result)))
+    def map(self, name: str, type: type[T]) -> StateMap[T]:
+        """See :class:`State`."""
+        if self._is_in_memory():
+            raise ConfigError(f"{self.key.shown} is declared with state='memory', which has no maps: use a dict")
+        return _Map(self, name, type)
 
-    def abandon(self) -> None:
-        """Drop the delayed writes of an idempotent call that raised."""
-        self._idempotency_key = self._pending = None
+    async def set_reminder(self, name: bytes, due: float | None) -> None:
+        """Write a reminder, or delete it if ``due`` is None."""
+        await self.prepare()
+        if self.key.latest.has_bundle:
+            await self.key.unbundle()
+            await self.prepare()
+        changes = self.edit()
+        changes.add(Entry("reminder", name, None if due is None else b"", due))
+        if name == self.reminding:
+            self.reminding = None
+        await self.save(changes)
+
+    async def send(self, message: StoredMessage) -> None:
+        """Add a message to the outbox. Raises Overloaded if it is full."""
+        await self.prepare("self.send()")
+        changes = self.edit()
+        if self.key.latest.unsent + len(changes.messages) >= OUTBOX_MAX:
+            raise Overloaded(
+                f"the outbox of {self.key.shown} is full: {OUTBOX_MAX} messages wait; try again later, and see "
+                "`quorate app status` for receivers that fail"
+            )
+        changes.messages.append(message)
+        await self.save(changes)
+
+    # Reading in the current context
+
+    def transaction(self) -> Changes | None:
+        """Return the changes of the open transaction, if the current context belongs to it."""
+        return self._changes if current.get() is self._owner else None
+
+    def sees_pending(self) -> bool:
+        """Return whether the current context reads pending commits. If so, all that it reveals waits for them."""
+        context = current.get()
+        return context is not None and context.barrier is not None
+
+    def head(self) -> Head:
+        """Return the head that the current context reads."""
+        return self.key.latest if self.key.queue and self.sees_pending() else self.key.committed
+
+    # Writing in the current context: prepare(), edit(), save()
+
+    async def prepare(self, feature: str = "") -> None:
+        """Load the key for a write, and enable the feature that the write needs."""
+        try:
+            if feature:
+                await self.key.slot.storage.require(feature)
+            await self.key.load()
+        except (QuorateError, asyncio.CancelledError) as error:
+            if not isinstance(error, Unsupported):  # a program may do without the feature
+                self.mark_stale()
+            raise
+
+    def edit(self) -> Changes:
+        """Return the changes to which a write is added. Raises the reason if the write is refused."""
+        context = current.get()
+        refusal = (context.refusal if context is not None else None) or self.refusal
+        if refusal is not None:
+            self.mark_stale()
+            raise type(refusal)(*refusal.args)
+        if context is not None:
+            context.has_written = True
+            if context.is_read:
+                self.definition.warn_once(
+                    "a @read has written state, although reads run concurrently and may be repeated: make it a @call"
+                )
+        return self._changes if self._changes is not None and context is self._owner else Changes()
+
+    async def save(self, changes: Changes) -> None:
+        """Commit the result of :meth:`edit`, unless it is a transaction, which commits when its call returns."""
+        if changes is not self._changes:
+            try:
+                await self._submit(changes).wait()
+            except asyncio.CancelledError:  # the commit goes on, and the code after the write does not run
+                self.mark_stale()
+                raise
+
+    def _submit(self, changes: Changes) -> Batch:
+        batch = self.key.submit(changes, merge=self.definition.pipeline)
+        if batch is not self.pending:
+            self.pending = batch
+            batch.callbacks.insert(0, self._commit_ended)
+        for observer in self.definition.extensions.observers:
+            if (finish := observer.commit(self.definition.name)) is not None:
+                batch.callbacks.append(finish)
+        return batch
+
+    def _commit_ended(self, error: QuorateError | None) -> None:
+        if self.pending not in self.key.queue:
+            self.pending = None
+        if error is not None:
+            self.mark_stale()
+
+    def mark_stale(self) -> None:
+        """Have the instance replaced. An instance without stored state stays, because it has the only copy."""
+        if self.refusal is None and self.definition.state == "store":
+            self.refusal = Rejected(
+                f"an earlier write of {self.key.shown} was dropped or has an unknown outcome, so this instance may not "
+                "write any more; the next call gets a new one"
+            )
+            self._on_stale()
+
+    # Transactions
+
+    def begin(self, owner: Context) -> Changes:
+        """Collect the writes of an invocation until :meth:`commit` or :meth:`abort`."""
+        self._owner, self._changes, self._failures = owner, Changes(), self.key.failures
+        return self._changes
+
+    def commit(self) -> None:
+        """Queue the changes of the transaction, and end it. If this raises, the transaction has to be aborted."""
+        assert self._owner is not None, "a transaction is open"
+        if self._changes:
+            if self._owner.refusal or self.refusal or self._failures != self.key.failures:
+                raise self.key.discarded()
+            self._submit(self._changes)
+            self._owner.has_written = True
+        self._end()
+
+    def abort(self) -> None:
+        """Drop the changes of the transaction. Tasks that the call leaves behind cannot write a part of it later."""
+        assert self._owner is not None, "a transaction is open"
+        self._owner.has_written = False
+        self._owner.refusal = self._owner.refusal or Rejected(
+            f"the idempotent call of {self.key.shown} that started this task has failed, so the task may not write"
+        )
+        if self._changes:
+            self.mark_stale()
+        self._end()
+
+    def _end(self) -> None:
+        self._owner = self._changes = None
+        if self._ended is not None:
+            self._ended.set()
+            self._ended = None
+
+    async def wait_until_durable(self) -> None:
+        """Wait for the writes of other contexts that the instance's attributes may show. Raises if they are dropped."""
+        if self._changes and current.get() is not self._owner:
+            self._ended = self._ended or asyncio.Event()
+            await self._ended.wait()
+        if self.pending is not None:
+            await self.pending.wait()
+        if self.refusal is not None:
+            raise self.key.discarded()
+
+
+@final
+class _Map(StateMap[T]):
+    """An item is the entry ``<map>/<generation>/<key>``. Clearing a map starts its next generation."""
+
+    def __init__(self, view: StateView, name: str, type: type[T]) -> None:
+        self._view = view
+        self._name = name
+        self._quoted = quote(_encode_text(name, "name of a map", MAP_NAME_BYTES_MAX), safe="").encode()
+        self._type = type
+
+    def _generation(self, head: Head) -> int:
+        changes = self._view.transaction()
+        if changes is not None and self._name in changes.generations:
+            return changes.generations[self._name]
+        return (head.generations or {}).get(self._name, 0)
+
+    def _entry_name(self, head: Head, key: str) -> bytes:
+        return b"%b/%d/%b" % (
+            self._quoted,
+            self._generation(head),
+            _encode_text(key, "key of a map", MAP_KEY_BYTES_MAX),
+        )
+
+    def _decode(self, key: str, data: bytes) -> T:
+        try:
+            value: T = self._view.definition.extensions.codec.decode(data, self._type)
+        except msgspec.DecodeError as error:
+            raise InvalidArgument(
+                f"the item {key!r} in the map {self._name!r} of {self._view.key.shown} does not fit "
+                f"{getattr(self._type, '__name__', self._type)}: {error}. Use a type that accepts the stored items"
+            ) from None
+        return value
+
+    async def get(self, key: str, *, default: T | None = None) -> Any:
+        view = self._view
+        await view.key.load()
+        name, changes = self._entry_name(view.head(), key), view.transaction()
+        entry = None if changes is None else changes.entries.get(("item", name))
+        entry = entry or await view.key.get("item", name, pending=view.sees_pending())
+        return default if entry is None or entry.value is None else self._decode(key, entry.value)
+
+    async def put(self, key: str, value: T) -> None:
+        await self._write(key, self._view.encode(value))
+
+    async def delete(self, key: str) -> None:
+        await self._write(key, None)
+
+    async def _write(self, key: str, data: bytes | None) -> None:
+        await self._view.prepare("self.state.map()")
+        changes = self._view.edit()
+        changes.add(Entry("item", self._entry_name(self._view.key.latest, key), data))
+        await self._view.save(changes)
+
+    async def clear(self) -> None:
+        await self._view.prepare("self.state.map()")
+        changes, head = self._view.edit(), self._view.key.latest
+        changes.add(Entry("sweep", self._entry_name(head, ""), b"", 0.0))
+        changes.generations[self._name] = self._generation(head) + 1
+        await self._view.save(changes)
+
+    async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
+        await self._view.key.load()
+        head = self._view.head()
+        skip, start = len(self._entry_name(head, "")), self._entry_name(head, prefix)
+        end = prefix_end(start)
+        while start < end:
+            unsaved = self._unsaved()  # first, because a commit that ends during the scan leaves the queue
+            page = await self._view.key.scan("item", start, end, PAGE_ITEMS)
+            stop = page[-1].name + b"\0" if len(page) == PAGE_ITEMS else end
+            page += [entry for entry in unsaved.values() if entry.kind == "item" and start <= entry.name < stop]
+            for name, data in sorted({entry.name: entry.value for entry in page}.items()):
+                if data is not None:
+                    key = name[skip:].decode()
+                    yield key, self._decode(key, data)
+            start = stop
+
+    def _unsaved(self) -> Entries:
+        """Return the entries that the current context sees and the store may not have yet."""
+        entries: Entries = {}
+        for batch in self._view.key.queue if self._view.sees_pending() else ():
+            entries.update(batch.entries)
+        changes = self._view.transaction()
+        return entries if changes is None else entries | changes.entries
+
+
+def _encode_text(text: str, role: str, bytes_max: int) -> bytes:
+    try:
+        data = str.encode(text)
+    except (TypeError, UnicodeError):
+        raise InvalidArgument(f"invalid {role} {text!r}: expected text that UTF-8 can encode") from None
+    if len(data) > bytes_max:
+        raise InvalidArgument(f"the {role} has {len(data)} bytes: expected at most {bytes_max}")
+    return data

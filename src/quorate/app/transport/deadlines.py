@@ -52,9 +52,10 @@ class Deadlines:
     def _expire(self) -> None:
         self._timer, self._next = None, math.inf
         now = self.loop.time()
-        due = [(argument, function) for argument, (at, function) in self._waiting.items() if at <= now]
-        for argument, function in due:
-            del self._waiting[argument]
-            self.loop.call_soon(function, argument)
+        for argument in [argument for argument, (at, _) in self._waiting.items() if at <= now]:
+            at, function = self._waiting.get(argument, (math.inf, id))  # an earlier function may have changed it
+            if at <= now:
+                del self._waiting[argument]
+                function(argument)
         if self._waiting:
             self._set(min(at for at, _ in self._waiting.values()))

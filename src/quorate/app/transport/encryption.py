@@ -1,108 +1,23 @@
-"""Encrypted connections between workers. All processes of an app present the same certificate and accept no other.
-
-Before 3.13, Python's ssl has no pre-shared keys. The app therefore keeps a self-signed certificate and its private key
-in the cluster, next to the table of its workers. Every process that may read the keys of the app there can call its
-workers, and no other process can.
-
-While a certificate is being replaced, there are two of them. Every process accepts both, and presents the older one
-until it is deleted. By then, all other processes know the newer one.
-"""
+"""TLS between workers. All processes of an app present the same certificate and accept no other."""
 
 from __future__ import annotations
 
-import asyncio
-import datetime
 import ssl
 import tempfile
+from collections.abc import Mapping
 from typing import Final, final
 
-from quorate.aio import Client
-from quorate.api import op
-from quorate.app.placement.table import CERTIFICATES, Table
-from quorate.app.placement.watcher import TableWatcher
-from quorate.client.native import NativeBackend
-from quorate.errors import ConfigError
-
-__all__ = ["Encryption", "load_encryption", "replace_certificate", "uses_secret"]
-
-OVERLAP_SECONDS: Final = 10.0
-"""How long both certificates are accepted. Every process that reaches the cluster learns the new one in this time."""
-
-
-def uses_secret(client: Client) -> bool:
-    """Return whether a client authenticates to its cluster with a secret. Other services authenticate in their own
-    ways."""
-    backend = client._core.backend
-    return isinstance(backend, NativeBackend) and backend._engine().secret is not None
-
-
-def new_certificate(number: int) -> bytes:
-    """Return a new certificate and its private key in PEM. Raises ConfigError if the package cryptography is not
-    installed."""
-    try:
-        from cryptography import x509
-        from cryptography.hazmat.primitives import hashes, serialization
-        from cryptography.hazmat.primitives.asymmetric import ec
-        from cryptography.x509.oid import NameOID
-    except ImportError as error:
-        raise ConfigError(
-            "encrypted connections between workers need the package cryptography: pip install cryptography"
-        ) from error
-    key = ec.generate_private_key(ec.SECP256R1())
-    # OpenSSL finds an accepted certificate by its name, so each one needs a different name.
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"quorate.app {number}")])
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        # It is valid as long as it is in the cluster, also on machines whose clock is wrong (RFC 5280 §4.1.2.5).
-        .not_valid_before(datetime.datetime(2000, 1, 1))
-        .not_valid_after(datetime.datetime(9999, 12, 31, 23, 59, 59))
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    return certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
-async def _create(client: Client, number: int) -> None:
-    """Create and store the certificate with this number, unless another process has just done so."""
-    key = f"{CERTIFICATES}{number}"
-    await client.transaction().when(op.missing(key)).then(op.put(key, new_certificate(number))).commit()
-
-
-async def load_encryption(client: Client, watcher: TableWatcher) -> Encryption:
-    """Return the encryption of this process. The first process of an app creates the certificate."""
-    if not watcher.table.certificates:
-        await _create(client, 1)
-        while not watcher.table.certificates:
-            await watcher.change(1.0)
-    encryption = Encryption(watcher.table)
-    watcher.listen(encryption.update)
-    return encryption
-
-
-async def replace_certificate(client: Client, table: Table, app: str) -> None:
-    """Create a new certificate, wait until every process accepts it, and delete the older ones."""
-    older = list(table.certificates)
-    if not older:
-        raise ConfigError(f"the app {app} has no certificate to replace: its processes do not encrypt connections")
-    await _create(client, max(older) + 1)
-    await asyncio.sleep(OVERLAP_SECONDS)
-    await client.transaction().then(*(op.delete(f"{CERTIFICATES}{number}") for number in older)).commit()
+__all__ = ["Encryption"]
 
 
 @final
 class Encryption:
-    """The TLS contexts for ``accepting`` and ``connecting``. They follow the certificates in the table.
+    """The TLS contexts for ``accepting`` and ``connecting``.
 
     A deleted certificate is not presented any more, but this process accepts it until it ends.
     """
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, certificates: Mapping[int, bytes]) -> None:
         self.accepting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.accepting.num_tickets = 0  # sessions are never resumed
         self.connecting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -110,14 +25,12 @@ class Encryption:
         for context in (self.accepting, self.connecting):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
-        self._table = table
         self._accepted: set[bytes] = set()
         self._presented = b""
-        self.update()
+        self.update(certificates)
 
-    def update(self) -> None:
+    def update(self, certificates: Mapping[int, bytes]) -> None:
         """Apply a change of the certificates. Existing connections continue."""
-        certificates = self._table.certificates
         for certificate in certificates.values():
             if certificate not in self._accepted:
                 self._accepted.add(certificate)

@@ -1,4 +1,9 @@
-"""Connections to other workers, and the calls in flight on them."""
+"""Connections to other workers, and the calls in flight on them.
+
+After a network outage, TCP may take many seconds to retransmit on an old connection. So a connection that is in use and
+silent gets a ping, and if that has no answer, a second connection is tried. The old one is given up only when the
+worker answers there and stays silent here: a worker that is merely busy keeps its calls.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +14,11 @@ import math
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias, final
 
-from quorate import errors
-from quorate.app.model.slots import Claim
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.waiting import wait_for
 from quorate.app.transport.wire import (
+    PING,
     VERSION,
     Call,
     Cancel,
@@ -22,7 +26,6 @@ from quorate.app.transport.wire import (
     Connection,
     Credit,
     End,
-    Failure,
     Greeting,
     HandOver,
     Hello,
@@ -31,56 +34,17 @@ from quorate.app.transport.wire import (
     Reply,
     compute_proof,
 )
-from quorate.errors import CallFailed, ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
+from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
-__all__ = ["MovedTo", "Peer", "Peers", "decode_error", "encode_error"]
+__all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
-
-_ERRORS: Final = {
-    name: getattr(errors, name)
-    for name in (
-        "CallCycle", "ConfigError", "Indeterminate", "InvalidArgument", "LimitExceeded", "Moved", "Overloaded",
-        "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
-    )
-}  # fmt: skip
-"""Errors whose class is preserved on the way to the caller."""
-
-
-class MovedTo(Moved):
-    """Moved, with the claim of the next owner. Its session is not known."""
-
-    def __init__(self, text: str, claim: Claim) -> None:
-        super().__init__(text)
-        self.claim = claim
-
-
-def encode_error(id: int, error: QuorateError) -> Failure:
-    """Convert an error of the framework into a message."""
-    if isinstance(error, CallFailed):
-        return Failure(id, "CallFailed", _sendable(str(error)), error.type, _sendable(error.text))
-    if isinstance(error, MovedTo):
-        return Failure(id, "Moved", _sendable(str(error)), worker=error.claim.worker, epoch=error.claim.epoch)
-    return Failure(id, type(error).__name__, _sendable(str(error)))
-
-
-def _sendable(text: str) -> str:
-    """Escape characters that UTF-8 cannot encode, such as those in the names of some files."""
-    return text.encode(errors="backslashreplace").decode()
-
-
-def decode_error(failure: Failure) -> QuorateError:
-    """Convert a message into the exception that it stands for."""
-    kind = _ERRORS.get(failure.error)
-    if kind is None:
-        return CallFailed(failure.message, type=failure.raised, text=failure.text)
-    if failure.worker:
-        return MovedTo(failure.message, Claim(failure.worker, 0, failure.epoch))
-    error: QuorateError = kind(failure.message)
-    return error
-
+TICK_SECONDS: Final = 0.25
+PING_TICKS: Final = 2
+SILENT_TICKS: Final = 6
+"""After this many ticks of silence a worker gets no new calls. Ticks do not pass while this process stands still."""
 
 Answer: TypeAlias = "Message | QuorateError | None"
 """A message; an error if the connection has ended; None if there was no answer in time."""
@@ -115,12 +79,32 @@ class Peer:
         self._numbers = itertools.count(1)
         self._is_busy = False
         """Whether the last answers arrived together. If so, the next calls are probably made together too."""
+        self.silent_ticks = 0
+        self._has_told = False
+
+    def tick(self) -> None:
+        """Count how long the connection has been silent while it is in use, and send a ping."""
+        assert isinstance(self.channel, Connection), "the worker in this process needs no ping"
+        if self.channel.has_heard:
+            self.channel.has_heard, self.silent_ticks = False, 0
+        elif self.silent_ticks or self._calls or self._streams or self._has_told:
+            self._has_told = False
+            self.silent_ticks += 1
+            if self.silent_ticks == PING_TICKS:
+                with contextlib.suppress(Overloaded):  # then enough requests wait for an answer
+                    self.channel.send(Call(next(self._numbers), PING, b"", 0, 0, 0.0, b""))
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the worker has not answered a ping."""
+        return self.silent_ticks >= SILENT_TICKS and not getattr(self.channel, "has_heard", True)
 
     def tell(self, message: Message) -> None:
         """Send a message that has no answer. Raises an error only if it was not sent."""
         if self.channel is None or not self.channel.open:
             raise self._ended()
         self.channel.send(message)
+        self._has_told = True
 
     def _ended(self) -> Unreachable:
         return Unreachable(f"the connection with the worker {self.name} has ended")
@@ -159,11 +143,10 @@ class Peer:
             self.channel.send(Credit(id, values))
 
     def forget(self, id: int) -> None:
-        """Stop waiting for a call or stream, and cancel it on the worker if it has not ended."""
+        """Stop waiting for a call or stream, and tell the worker so."""
         waiting = self._calls.pop(id, None) or self._streams.pop(id, None)
         if waiting is not None and self.channel is not None and self.channel.open:
-            with contextlib.suppress(Overloaded):  # the worker then ends the call at its deadline
-                self.channel.send(Cancel(id))
+            self.tell(Cancel(id))
 
     def _expire(self) -> None:
         now = self._deadlines.loop.time()
@@ -232,11 +215,38 @@ class Peers:
         self._peers: dict[str, Peer] = {}
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._gone: set[str] = set()
+        self._checking: dict[Peer, asyncio.Task[None]] = {}
+        self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
 
-    async def connect(self, name: str, address: str) -> Peer:
+    def _tick(self) -> None:
+        self._ticker = self._deadlines.loop.call_later(TICK_SECONDS, self._tick)
+        self._checking = {peer: task for peer, task in self._checking.items() if not task.done()}
+        for peer in self._peers.values():
+            peer.tick()
+            if peer.is_silent and peer not in self._checking:
+                self.by_worker.pop(peer.name, None)
+                self._checking[peer] = self._deadlines.loop.create_task(self._replace_if_stuck(peer))
+
+    async def _replace_if_stuck(self, peer: Peer) -> None:
+        try:
+            await self.probe(peer.name, peer.address)
+        except Unreachable:
+            return  # the next tick tries again
+        for _ in range(PING_TICKS):
+            await asyncio.sleep(TICK_SECONDS)
+        if peer.is_silent and isinstance(peer.channel, Connection) and peer.channel.open:
+            peer.channel.abort("it answers no ping there, but accepts new connections")
+
+    async def probe(self, name: str, address: str) -> None:
+        """Check that a worker accepts a new connection. Raises Unreachable."""
+        (await self._handshake(Peer(name, address, self._deadlines))).close()
+
+    async def connect(self, name: str, address: str, timeout: float | None = None) -> Peer:
         """Return a connected peer; waits if the connection is being opened already. Raises Unreachable."""
         peer = self.here if self.here is not None and self.here.name == name else self._peers.get(address)
         if peer is not None and peer.channel is not None and peer.channel.open:
+            if peer.is_silent:
+                raise Unreachable(f"the worker {name} at {address} answers no ping; see `quorate app status`")
             self.by_worker[name] = peer
             return peer
         task = self._opening.get(address)
@@ -244,7 +254,9 @@ class Peers:
             task = asyncio.get_running_loop().create_task(self._open(name, address))
             self._opening[address] = task
             task.add_done_callback(lambda done: self._opened(address, done))
-        await asyncio.wait([task])  # goes on for other callers if this one is cancelled
+        await asyncio.wait([task], timeout=timeout)  # goes on for other callers if this one is cancelled
+        if not task.done():
+            raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
         return task.result()
@@ -255,8 +267,14 @@ class Peers:
             task.exception()  # marks the error as retrieved; the callers that wait raise it
 
     async def _open(self, name: str, address: str) -> Peer:
-        loop = asyncio.get_running_loop()
         peer = Peer(name, address, self._deadlines)
+        peer.channel = await self._handshake(peer)
+        if peer.channel.open:
+            self._peers[address] = peer
+        return peer
+
+    async def _handshake(self, peer: Peer) -> Connection:
+        loop, name, address = asyncio.get_running_loop(), peer.name, peer.address
         challenged: asyncio.Future[Challenge] = loop.create_future()
 
         def greeted(connection: Connection, greeting: Greeting) -> None:
@@ -266,6 +284,7 @@ class Peers:
         def closed(connection: Connection) -> None:
             if not challenged.done():
                 challenged.set_exception(ConnectionError("it closed the connection"))
+                challenged.exception()  # a cancelled handshake does not retrieve it
             if self._peers.get(address) is peer:
                 del self._peers[address]
             if self.by_worker.get(name) is peer:
@@ -300,9 +319,7 @@ class Peers:
             )
         connection.trusted = True
         connection.greet(Hello(self._app, self._name, compute_proof(self._secret, challenge.nonce, self._app)))
-        peer.channel = connection
-        self._peers[address] = peer
-        return peer
+        return connection
 
     def check(self, addresses: Callable[[], set[str]]) -> None:
         """Close the connections to workers that have left the table, unless they return to it or close first.
@@ -324,7 +341,8 @@ class Peers:
 
     def close(self) -> None:
         """Close all connections."""
-        for task in self._opening.values():
+        self._ticker.cancel()
+        for task in (*self._opening.values(), *self._checking.values()):
             task.cancel()
         for peer in list(self._peers.values()):
             if peer.channel is not None:

@@ -21,11 +21,13 @@ from typing import Final, TypeAlias, cast, final
 
 import msgspec
 
+from quorate.app.model.context import IdempotencyKey
 from quorate.app.model.slots import Slot
 from quorate.errors import LimitExceeded, Overloaded
 from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = [
+    "PING",
     "VERSION",
     "Call",
     "Cancel",
@@ -33,6 +35,7 @@ __all__ = [
     "Connection",
     "Credit",
     "End",
+    "Extra",
     "Failure",
     "Greeting",
     "HandOver",
@@ -40,11 +43,14 @@ __all__ = [
     "Message",
     "Publish",
     "Reply",
-    "as_received",
+    "SendAnswer",
     "compute_proof",
 ]
 
 VERSION: Final = 1
+"""Receivers ignore further fields at the end of a message, so adding one needs no new version."""
+PING: Final = ""
+"""The method of a call that only asks for a sign of life. Workers of every version refuse it at once."""
 MESSAGE_BYTES_MAX: Final = VALUE_BYTES_MAX + 65_536
 """Longest message: the largest value and its envelope."""
 GREETING_BYTES_MAX: Final = 4096
@@ -56,9 +62,11 @@ FRAME_BYTES_MAX: Final = 2 * PART_BYTES + 16
 FRAME_MESSAGES_MAX: Final = 64
 """Highest number of messages in a frame. The peer begins with the first frame while this process makes the next one."""
 SEND_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
-"""Highest number of bytes that wait for a slow peer. Beyond it, sending raises Overloaded."""
+"""If more bytes wait for a slow peer, calls to it are refused, and calls from it wait."""
 READ_BYTES: Final = 65_536
 """Highest number of bytes in one read."""
+CREDITS: Final = 16
+"""How many values of a stream are sent before its caller has requested more."""
 PARTED_MAX: Final = 64
 """Highest number of incomplete long messages from one peer."""
 
@@ -87,6 +95,19 @@ class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
     proof: bytes
 
 
+class Extra(msgspec.Struct, array_like=True, gc=False):
+    """The parts of a call that most calls do not have."""
+
+    headers: dict[str, str] | None = None
+    retention: float = 0.0
+    """For how many seconds the call may be repeated, if that is longer than its deadline."""
+    digest: bytes = b""
+    message: bytes = b""
+    """The name of a message in the outbox of its sender."""
+    skip: bool = False
+    """The sender gives up on the message. The reply says whether it never took effect; it cannot do so later."""
+
+
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     """A call, a cast (``id`` 0) or the start of a stream. The id is assigned when the message is sent."""
 
@@ -100,13 +121,12 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     """Time that is left until the deadline of the caller."""
     arguments: bytes
     chain: tuple[str, ...] = ()
-    idempotency_key: tuple[str, int, int] | None = None
-    """Identifies an idempotent call, also when it is sent again; see :mod:`quorate.app.state.view`."""
+    idempotency_key: IdempotencyKey | None = None
+    extra: Extra | None = None
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):
-    """The result of a method, or one value of a stream. The value has any type when it is sent, and is still encoded
-    when it arrives."""
+    """The result of a method, or one value of a stream."""
 
     id: int
     value: msgspec.Raw
@@ -123,6 +143,8 @@ class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
     text: str = ""
     worker: str = ""
     epoch: int = 0
+    declared: bytes = b""
+    cause: Failure | None = None
 
 
 class Cancel(msgspec.Struct, array_like=True, gc=False, tag=5, frozen=True):
@@ -151,6 +173,7 @@ class Publish(msgspec.Struct, array_like=True, gc=False, tag=8):
     id: int
     topic: str
     value: msgspec.Raw
+    headers: dict[str, str] | None = None
 
 
 class HandOver(msgspec.Struct, array_like=True, gc=False, tag=9):
@@ -167,15 +190,11 @@ class HandOver(msgspec.Struct, array_like=True, gc=False, tag=9):
 Greeting: TypeAlias = Challenge | Hello
 Message: TypeAlias = Call | Reply | Failure | Cancel | End | Credit | Publish | HandOver
 """Messages after the greetings."""
+SendAnswer: TypeAlias = Callable[[Message], None]
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(list[Message])
 _greeting_decoder: Final = msgspec.msgpack.Decoder(Greeting)
-
-
-def as_received(message: Message) -> list[Message]:
-    """Encode and decode a message, so that it looks as if it came from another process."""
-    return _decoder.decode(_encoder.encode([message]))
 
 
 def compute_proof(secret: bytes, nonce: bytes, app: str) -> bytes:
@@ -202,6 +221,11 @@ class Connection(asyncio.BufferedProtocol):
         self.peer = ""
         """Name and address of the peer, for messages."""
         self.open = False
+        self.has_heard = False
+        """Set whenever bytes arrive."""
+        self.is_congested = False
+        """Whether too many bytes wait to be sent. ``on_room`` is called when that ends."""
+        self.on_room: Callable[[], None] = lambda: None
         self._greeted = greeted
         self._received = received
         self._closed = closed
@@ -217,7 +241,9 @@ class Connection(asyncio.BufferedProtocol):
         self._size = 0
         """Size of these messages."""
         self._long: deque[tuple[int, memoryview]] = deque()
+        self._long_bytes = 0
         self._long_number = 0
+        self._last: Message | None = None
         self._flushing = False
         self._paused = False
 
@@ -260,14 +286,17 @@ class Connection(asyncio.BufferedProtocol):
     def send(self, message: Message, *, now: bool = False) -> None:
         """Send a message together with all others of this pass of the event loop, or immediately if ``now`` is set.
 
-        Raises LimitExceeded if the message is too long, and Overloaded if the peer reads too slowly.
+        Raises LimitExceeded if the message is too long, and Overloaded for a request if the peer reads too slowly. An
+        answer is never refused for that reason, because its call has happened.
         """
+        if self.is_congested and isinstance(message, (Call, Publish)):
+            raise Overloaded(f"{self.peer} does not keep up: over {SEND_BYTES_MAX} bytes wait for it; try again later")
         data = _encoder.encode(message)
         if len(data) > PART_BYTES:
             self._send_long(b"\x91" + data)  # a list with one item
         else:
             if self._paused:
-                self._check_room(len(data))
+                self._check_room()
             self._messages.append(data)
             self._size += len(data)
             if self._size > PART_BYTES or len(self._messages) >= FRAME_MESSAGES_MAX:
@@ -279,11 +308,24 @@ class Connection(asyncio.BufferedProtocol):
                 self._flushing = True
                 self._loop.call_soon(self._flush)
 
-    def _check_room(self, size: int) -> None:
-        assert self._transport is not None, "it is paused by its transport"
-        waiting = self._transport.get_write_buffer_size()
-        if waiting + size > SEND_BYTES_MAX:
-            raise Overloaded(f"{self.peer} does not keep up: {waiting} bytes wait for it; try again later")
+    def send_last(self, message: Message) -> None:
+        """Send a message after all others, long ones included."""
+        if self._long:
+            self._last = message
+        else:
+            self.send(message)
+
+    def set_reading(self, is_reading: bool) -> None:
+        """Pause or resume reading."""
+        if self._transport is not None and self.open:
+            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
+    def _check_room(self) -> None:
+        if self._transport is not None and self.open:
+            was_congested = self.is_congested
+            self.is_congested = self._long_bytes + self._transport.get_write_buffer_size() > SEND_BYTES_MAX
+            if was_congested and not self.is_congested:
+                self._loop.call_soon(self.on_room)
 
     def _send_long(self, body: bytes) -> None:
         if len(body) > MESSAGE_BYTES_MAX:
@@ -291,11 +333,10 @@ class Connection(asyncio.BufferedProtocol):
                 f"a message of {len(body)} bytes is too long: at most {MESSAGE_BYTES_MAX} bytes fit; pass less, or use "
                 "a @stream"
             )
-        waiting = sum(len(rest) for _, rest in self._long)
-        if waiting + len(body) > SEND_BYTES_MAX:
-            raise Overloaded(f"{self.peer} does not keep up: {waiting} bytes wait for it; try again later")
         self._long_number = (self._long_number + 1) & 0xFFFFFFFF
         self._long.append((self._long_number, memoryview(body)))
+        self._long_bytes += len(body)
+        self._check_room()
 
     def _write(self) -> None:
         """Write the pending messages as one frame."""
@@ -310,18 +351,27 @@ class Connection(asyncio.BufferedProtocol):
         self._flushing = False
         if self._messages:
             self._write()
-        if self._paused or self._transport is None or not self.open:
-            return
-        for _ in range(len(self._long)):  # one part of each long message in turn
-            number, rest = self._long.popleft()
+        if self._long:
+            self._write_parts()
+        if self.is_congested:
+            self._check_room()
+
+    def _write_parts(self) -> None:
+        """Write one part of each of the first long messages. The peer accepts only so many incomplete ones."""
+        turn = [self._long.popleft() for _ in range(min(len(self._long), PARTED_MAX // 4))]
+        begun = []
+        while turn and not self._paused and self._transport is not None and self.open:
+            number, rest = turn.pop(0)
             part, rest = rest[:PART_BYTES], rest[PART_BYTES:]
             flags = _PART if rest else _PART | _LAST
             self._transport.write(_PART_HEADER.pack(flags | len(part) + 4, number) + part)
+            self._long_bytes -= len(part)
             if rest:
-                self._long.append((number, rest))
-            if self._paused:
-                return
-        if self._long and not self._flushing:
+                begun.append((number, rest))
+        self._long.extendleft(reversed(turn + begun))
+        if not self._long and self._last is not None:
+            self.send(self._last)
+        if self._long and self.open and not self._paused and not self._flushing:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
@@ -345,6 +395,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
+        self.has_heard = True
         data = self._rest + self._buffer[:nbytes]
         at, end = 0, len(data)
         while end - at >= 4:

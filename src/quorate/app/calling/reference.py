@@ -1,0 +1,80 @@
+"""References: what ``at()`` returns."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Protocol
+
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.methods import Method
+from quorate.app.model.slots import Slot
+from quorate.errors import InvalidArgument, QuorateError
+
+__all__ = ["Reference", "add_reference", "reference_class", "target_of"]
+
+
+class Calls(Protocol):
+    """What a reference needs of :class:`Caller`."""
+
+    async def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any: ...
+    def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]: ...
+
+
+class Reference:
+    """A component as its callers see it: the methods that are marked, and nothing else."""
+
+    __slots__ = ("caller", "definition", "idempotency_key", "key", "slot", "timeout")
+
+    def __init__(
+        self, definition: Definition, caller: Calls, key: bytes, slot: Slot, timeout: float, idempotency_key: str | None
+    ) -> None:
+        self.definition = definition
+        self.caller = caller
+        self.key = key
+        self.slot = slot
+        self.timeout = timeout
+        self.idempotency_key = idempotency_key
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"{self!r} has no method {name!r} that can be called from outside; there are: "
+            f"{', '.join(self.definition.methods) or 'none'}. Mark methods with @call, @read, @cast or @stream"
+        )
+
+    def __repr__(self) -> str:
+        return describe(self.definition, self.key, self.slot)
+
+
+def reference_class(definition: Definition) -> type[Reference]:
+    """Create the class of the references to a component."""
+    methods = {name: _remote_method(method) for name, method in definition.methods.items()}
+    return type(f"{definition.name}Reference", (Reference,), {"__slots__": (), **methods})
+
+
+def _remote_method(method: Method) -> Callable[..., Any]:
+    def stream(self: Reference, *arguments: Any, **named: Any) -> Any:
+        return self.caller.stream(self, method, arguments, named)
+
+    def call(self: Reference, *arguments: Any, **named: Any) -> Any:
+        return self.caller.call(self, method, arguments, named)
+
+    function = stream if method.is_stream else call
+    function.__name__ = method.name
+    return function
+
+
+def target_of(bound: Any) -> tuple[Reference, Method]:
+    """Return the parts of ``Account.at("ben").credit``. Raises InvalidArgument for anything else."""
+    reference = getattr(bound, "__self__", None)
+    if not isinstance(reference, Reference):
+        raise InvalidArgument(
+            f"cannot send to {bound!r}: pass the method of a reference without calling it, as in "
+            "self.send(Account.at(key).credit, 500)"
+        )
+    return reference, reference.definition.methods[bound.__name__]
+
+
+def add_reference(error: QuorateError, reference: Reference) -> None:
+    """Prefix an error with the component and key that were called, unless it names them already."""
+    if repr(reference) not in str(error):
+        error.args = (f"{reference!r}: {error}", *error.args[1:])

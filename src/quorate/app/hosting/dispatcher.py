@@ -1,0 +1,122 @@
+"""Passes the messages of one caller to the host, and the answers back."""
+
+from __future__ import annotations
+
+from typing import final
+
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.incoming import Incoming, Stream
+from quorate.app.hosting.topics import Topics
+from quorate.app.transport.failures import encode_error
+from quorate.app.transport.wire import (
+    Call,
+    Cancel,
+    Connection,
+    Credit,
+    End,
+    HandOver,
+    Message,
+    Publish,
+    Reply,
+    SendAnswer,
+)
+from quorate.errors import LimitExceeded, QuorateError, RequestTimeout
+
+__all__ = ["Dispatcher", "RemoteDispatcher"]
+
+
+class Dispatcher:
+    """Serves one caller. For the caller in this process, it takes the place of a connection."""
+
+    _is_eager = False
+
+    def __init__(self, host: Host, topics: Topics, answer: SendAnswer) -> None:
+        self._host = host
+        self._topics = topics
+        self._answer = answer
+        self._calls: dict[int, Incoming] = {}
+        self.open = True
+
+    def send(self, message: Message, *, now: bool = True) -> None:
+        """Start a call, or update a running one. Raises an error only if the call was not started."""
+        if type(message) is Call:
+            incoming = self._host.receive(message, self._answered, self._is_eager)
+            if message.id and not incoming.is_answered:
+                self._calls[message.id] = incoming
+        elif isinstance(message, Publish):
+            self._topics.receive(message)
+            self._answer(End(message.id))
+        elif isinstance(message, HandOver):
+            self._host.take_over(message, self._answer)
+        elif isinstance(message, Cancel) and message.id in self._calls:
+            self._calls[message.id].abandon()
+        elif isinstance(message, Credit) and isinstance(stream := self._calls.get(message.id), Stream):
+            stream.add_credit(message.values)
+
+    def _answered(self, message: Message) -> None:
+        incoming = self._calls.get(message.id)
+        if incoming is not None and not (incoming.is_stream and type(message) is Reply):
+            del self._calls[message.id]
+        try:
+            if self.open:
+                self._answer(message)
+        except LimitExceeded as error:
+            self._answer(encode_error(message.id, LimitExceeded(f"{error}. The method has run")))
+
+    def leave(self) -> None:
+        """Answer the calls whose code or commit outlasts the worker."""
+        for incoming in list(self._calls.values()):
+            incoming.fail(
+                RequestTimeout(f"the worker stopped during {incoming.method.shown}; it may have happened")
+                if incoming.is_started
+                else self._host.moved_error(incoming)
+            )
+
+    def close(self) -> None:
+        """The caller is gone."""
+        self.open = False
+        for incoming in list(self._calls.values()):
+            incoming.abandon()
+
+
+@final
+class RemoteDispatcher(Dispatcher):
+    """Serves a connection. While its peer is behind with reading answers, its further calls wait."""
+
+    _is_eager = True
+
+    def __init__(self, host: Host, topics: Topics, connection: Connection) -> None:
+        super().__init__(host, topics, connection.send)
+        self._connection = connection
+        self._held: list[Message] = []
+        connection.on_room = self._resume
+
+    def receive(self, messages: list[Message]) -> None:
+        """Handle messages of the peer."""
+        connection, held = self._connection, self._held
+        for message in messages:
+            if held or connection.is_congested:
+                if not held:
+                    connection.set_reading(False)
+                held.append(message)
+                continue
+            try:
+                self.send(message)
+            except QuorateError as error:
+                if message.id:
+                    connection.send(encode_error(message.id, error))
+                elif isinstance(message, Call):
+                    self._host.cast_not_run(message, error)
+
+    def _resume(self) -> None:
+        if self._held:
+            messages, self._held = self._held, []
+            self._connection.set_reading(True)
+            self.receive(messages)
+
+    def close(self) -> None:
+        """The peer is gone. Its casts do not depend on it."""
+        self._held = [message for message in self._held if not message.id]
+        self._connection.is_congested = False
+        self._resume()
+        super().close()

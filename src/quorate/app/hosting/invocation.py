@@ -1,0 +1,93 @@
+"""An invocation: one run of user code in a key, with exactly one answer."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, final
+
+from quorate.app.model.component import Component
+from quorate.app.model.context import Context
+from quorate.app.model.extensions import CallInfo, Finish, Proceed
+from quorate.app.model.functions import resolve
+from quorate.app.state.view import StateView
+from quorate.errors import QuorateError
+
+__all__ = ["Invocation", "Refused", "Work"]
+
+
+class Refused(Exception):
+    """Carries an error of the framework out of an invocation, so that it is not taken for one of the user's code."""
+
+    def __init__(self, error: QuorateError) -> None:
+        self.error = error
+
+
+class Invocation(Context):
+    """A call, read, cast, stream, message, reminder, timer or hook. Its activation decides when it runs."""
+
+    kind: str
+    name: str
+    start_by = math.inf
+    """It is dropped if its turn has not come by then. In seconds of ``time.monotonic()``."""
+    limit: float | None = None
+    """For how many seconds it may run. Without a limit of its own it is interrupted at ``start_by``."""
+    headers: dict[str, str] | None = None
+    is_stream = False
+    is_transaction = False
+    is_answered = False
+    info: CallInfo | None = None
+    """Set if the app has middleware or observers."""
+    observers: Sequence[Finish] = ()
+
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """Run the code."""
+        raise NotImplementedError
+
+    def seal(self, result: Any) -> Any:
+        """Return the result in a form that later calls cannot change, because the answer has to wait."""
+        return result
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """Deliver the outcome."""
+        raise NotImplementedError
+
+    def end(self, result: Any = None, error: QuorateError | None = None) -> None:
+        """Answer, unless that has been done. Raises if the result cannot be encoded."""
+        if not self.is_answered:
+            self.answer(result, error)
+            self.is_answered = True
+            for finish in self.observers:
+                finish(error)
+
+    def fail(self, error: QuorateError) -> None:
+        """Answer with an error, unless the invocation has been answered."""
+        self.end(None, error)
+
+    def around(self, proceed: Proceed) -> Awaitable[Any]:
+        """Run the user's code inside the app's middleware."""
+        return proceed() if self.info is None else self.runtime.extensions.around(self.info, proceed)
+
+
+@final
+class Work(Invocation):
+    """An invocation that the worker itself starts. ``outcome`` becomes its error, or None."""
+
+    def __init__(
+        self, kind: str, name: str, limit: float, function: Callable[[Work, Component[Any], StateView], object]
+    ) -> None:
+        self.kind = kind
+        self.name = name
+        self.limit = limit
+        self.outcome: asyncio.Future[QuorateError | None] = asyncio.Future()
+        self._function = function
+
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """See :class:`Invocation`."""
+        return resolve(self._function(self, component, state))
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        if not self.outcome.done():
+            self.outcome.set_result(error)

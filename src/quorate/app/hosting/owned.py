@@ -1,0 +1,48 @@
+"""A slot that this worker owns."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, final
+
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.slots import Slot, SlotId
+from quorate.app.state.key import KeyState, SlotState, Storage
+from quorate.app.state.store import Entry
+
+__all__ = ["OwnedSlot"]
+
+
+@final
+class OwnedSlot:
+    """One ownership of a slot. If the worker claims the slot again, that is another object with another epoch."""
+
+    __slots__ = ("activations", "closing", "definition", "epoch", "is_moving", "running_jobs", "slot_id", "state")
+
+    def __init__(
+        self,
+        definition: Definition,
+        slot: Slot,
+        epoch: int,
+        storage: Storage,
+        written: Callable[[OwnedSlot, bytes, Iterable[Entry], bool], None],
+    ) -> None:
+        self.definition = definition
+        self.slot_id: SlotId = (definition.name, slot)
+        self.epoch = epoch
+        self.state = SlotState(storage, self.slot_id, epoch, functools.partial(written, self))
+        self.closing = False
+        self.is_moving = False
+        """Whether another worker is taking the slot over."""
+        self.activations: dict[bytes, Any] = {}
+        """By key. Only the host uses them."""
+        self.running_jobs = 0
+
+    def describe(self, key: bytes) -> str:
+        """Return the component with a key, for messages."""
+        return describe(self.definition, key, self.slot_id[1])
+
+    def open(self, key: bytes) -> KeyState:
+        """Return the state of a key. Its user has to close it."""
+        return self.state.open(key, self.describe(key))

@@ -1,0 +1,113 @@
+"""Starts the tasks of a worker, each with clean context variables.
+
+Many calls return without waiting, and a task costs as much as the rest of such a call. So the first step of an
+invocation runs at once, in the name of a spare task: ``asyncio.current_task()`` and timeouts work as usual. If the
+coroutine has to wait, the spare becomes its task for good. asyncio documents the two functions that allow this under
+"Task lifetime support".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from asyncio.tasks import _enter_task, _leave_task
+from collections.abc import Coroutine, Generator
+from typing import Any, Final, final
+
+from quorate.app.model.context import current
+from quorate.app.model.headers import current_headers
+
+__all__ = ["Tasks"]
+
+
+@final
+class _Spare(Coroutine[Any, Any, None]):
+    """The coroutine of a spare task: it idles until it adopts one that has made its first step.
+
+    This is a class because an ``async def`` that is cancelled before it starts could not pass the cancellation on.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.coroutine: Any = None
+        self.context: contextvars.Context | None = None
+        self.idle = loop.create_future()
+        self._first: tuple[Any, ...] = ()
+        self.task = asyncio.Task(self, loop=loop, name="quorate.app invocation")
+
+    def adopt(self, awaited: Any, context: contextvars.Context) -> None:
+        self.context, self._first = context, (awaited,)
+        if not self.idle.done():
+            self.idle.set_result(None)
+
+    def send(self, value: Any) -> Any:
+        if self.context is not None and not self._first:
+            return self.context.run(self.coroutine.send, value)
+        (awaited,), self._first = self._first or (self.idle,), ()
+        if asyncio.isfuture(awaited):
+            awaited._asyncio_future_blocking = True  # as Future.__await__ sets it; another task may have reset it
+        return awaited
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        if self.context is None:
+            self.idle.cancel()
+            raise error
+        if self._first and asyncio.isfuture(self._first[0]) and self._first[0].cancel():  # as Task.cancel() does
+            return self.send(None)
+        self._first = ()
+        return self.context.run(self.coroutine.throw, error)
+
+    def close(self) -> None:
+        if self.context is not None:
+            self.coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        raise TypeError("only its task runs this coroutine")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.coroutine, name)  # debuggers and AnyIO inspect the coroutine of a task
+
+
+@final
+class Tasks:
+    """The tasks of one worker."""
+
+    def __init__(self) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+        self._context.run(current.set, None)
+        self._context.run(current_headers.set, None)
+        self._spare: _Spare | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start_now(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        """Run the first step of a coroutine. Returns its task, or None if it has ended. No task may be running."""
+        spare = self._spare
+        if spare is None or spare.idle.done():
+            spare = self._spare = _Spare(self.loop)
+        spare.coroutine, context = coroutine, self._context.copy()
+        _enter_task(self.loop, spare.task)
+        try:
+            awaited = context.run(coroutine.send, None)
+        except StopIteration:
+            return None
+        finally:
+            _leave_task(self.loop, spare.task)
+        spare.adopt(awaited, context)
+        task, self._spare = spare.task, None
+        del spare.task  # no reference cycle is left for the garbage collector
+        return task
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the background, until it ends or the worker stops."""
+        task: asyncio.Task[None] = self._context.copy().run(asyncio.Task, coroutine, loop=self.loop)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Cancel the background tasks, and give them a moment to end."""
+        tasks = [*self._tasks, *([] if self._spare is None else [self._spare.task])]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks, timeout=1.0)

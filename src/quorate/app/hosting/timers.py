@@ -1,0 +1,71 @@
+"""Timers: functions that an activation calls at an interval, as invocations of its key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container
+from typing import Final, final
+
+from quorate.app.hosting.invocation import Work
+from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.hosting.turns import Turns
+from quorate.app.model.functions import resolve
+from quorate.errors import Overloaded, QuorateError
+
+__all__ = ["Timer"]
+
+LIMIT_SECONDS: Final = 30.0
+
+
+@final
+class Timer:
+    """A timer of an activation. The next interval begins when the function has returned, so calls never pile up."""
+
+    def __init__(
+        self,
+        turns: Turns,
+        owned: OwnedSlot,
+        seconds: float,
+        function: Callable[[], Awaitable[None]],
+        other_names: Container[str],
+    ) -> None:
+        self.name = name = getattr(function, "__name__", "timer")
+        number = 1
+        while self.name in other_names:  # problems are kept by name
+            number += 1
+            self.name = f"{name} #{number}"
+        self.is_cancelled = False
+        self._turns = turns
+        self._problem = (owned, turns.state.key.address.key, self.name)
+        self._seconds = seconds
+        self._function = function
+        self._clock = turns.facilities.runtime.clock
+        self._alarm = self._clock.call_later(seconds, self._ring)
+
+    def _ring(self) -> None:
+        work = Work("timer", self.name, LIMIT_SECONDS, self._run)
+        work.outcome.add_done_callback(self._ended)
+        try:
+            self._turns.receive(work)
+        except Overloaded as error:
+            work.fail(error)
+
+    async def _run(self, work: Work, *_: object) -> None:
+        if not self.is_cancelled:
+            await work.around(lambda: resolve(self._function()))
+
+    def _ended(self, outcome: asyncio.Future[QuorateError | None]) -> None:
+        if self.is_cancelled:
+            return
+        error, problems = outcome.result(), self._turns.facilities.problems
+        if error is None:
+            problems.remove(*self._problem)
+        else:
+            problems.add(*self._problem, error, retry_at=self._clock.now() + self._seconds)
+        self._alarm = self._clock.call_later(self._seconds, self._ring)
+
+    def cancel(self) -> None:
+        """Stop the timer."""
+        self.is_cancelled = True
+        self._alarm.cancel()
+        self._turns.facilities.problems.remove(*self._problem)

@@ -1,0 +1,48 @@
+"""The clock of reminders, timers, messages and jobs. Time limits of calls do not use it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Protocol, TypeAlias
+
+from quorate.errors import InvalidArgument
+
+__all__ = ["Alarm", "Clock", "Duration", "to_seconds"]
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds, or a ``timedelta``."""
+
+
+def to_seconds(duration: Duration, name: str) -> float:
+    """Return the seconds of the argument ``name``. Raises InvalidArgument if it is not a duration.
+
+    >>> to_seconds(timedelta(minutes=2), "after")
+    120.0
+    """
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
+        raise InvalidArgument(f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0")
+    return float(seconds)
+
+
+class Alarm(Protocol):
+    """A call that a clock will make."""
+
+    def cancel(self) -> None:
+        """Prevent the call."""
+
+
+class Clock:
+    """The system's clock. Tests replace it with one that they can advance."""
+
+    def now(self) -> float:
+        """Return the seconds since 1970."""
+        return time.time()
+
+    def call_later(self, seconds: float, function: Callable[[], object]) -> Alarm:
+        """Have the event loop call a function after some time."""
+        return asyncio.get_running_loop().call_later(seconds, function)

@@ -1,0 +1,108 @@
+"""What user code raises: declared exceptions travel as themselves, and all others as ``CallFailed``."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import signal
+import threading
+from typing import Any, final, get_type_hints
+
+import msgspec
+
+from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.errors import CallFailed, ConfigError, QuorateError
+
+__all__ = ["Exceptions"]
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Exceptions:
+    """The exception classes that an app has declared with ``@app.error``."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self._classes: dict[str, type[Exception]] = {}
+
+    def declare(self, cls: type[Exception]) -> None:
+        """Add a class. Raises ConfigError."""
+        if not (isinstance(cls, type) and issubclass(cls, Exception)) or issubclass(cls, QuorateError):
+            raise ConfigError(
+                f"@app.error cannot declare {cls!r}: expected a subclass of Exception, not of QuorateError"
+            )
+        if self._classes.setdefault(cls.__name__, cls) is not cls:
+            raise ConfigError(f"the app has an error {cls.__name__} already: rename one of them")
+
+    def capture(self, error: BaseException, where: str) -> CallFailed:
+        """Return the failure for an exception of user code, and log it unless it is declared.
+
+        Raises the exception again if it does not come from that code.
+        """
+        if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
+            raise error
+        name, text = type(error).__name__, _text_of(error)
+        failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
+        if isinstance(error, CallFailed):  # of a nested call; the next caller may know the class that this one does not
+            failure.__cause__, failure._declared = error.original, error._declared
+        else:
+            failure._declared = self._encode(error)
+        if not failure._declared:
+            _log.warning("%s", failure, exc_info=error)
+        return failure
+
+    def _encode(self, error: BaseException) -> bytes:
+        names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
+        if not names:
+            return b""
+        slots = [name for cls in type(error).__mro__ for name in vars(cls).get("__slots__", ())]
+        attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
+        try:
+            return self._codec.encode((names, error.args, attributes))
+        except ENCODING_ERRORS as problem:
+            _log.warning("%s arrives as CallFailed, because its attributes cannot be encoded: %s", names[0], problem)
+            return b""
+
+    def restore(self, failure: CallFailed) -> Exception | None:
+        """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
+        if not failure._declared:
+            return None
+        names, args, attributes = self._codec.decode(
+            failure._declared, tuple[list[str], tuple[Any, ...], dict[str, msgspec.Raw]]
+        )
+        cls = next((self._classes[name] for name in names if name in self._classes), None)
+        if cls is None:
+            return None
+        error, types = cls.__new__(cls), _attribute_types(cls)
+        object.__setattr__(error, "args", args)
+        for name, data in attributes.items():
+            try:
+                value = self._codec.decode(data, types.get(name, Any))
+            except (msgspec.DecodeError, TypeError):  # the attribute differs from the parameter of that name
+                value = self._codec.decode(data)
+            object.__setattr__(error, name, value)
+        return error
+
+
+def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
+    """Return the annotations of a class and of the parameters of its constructors."""
+    types: dict[str, Any] = {}
+    for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):
+        with contextlib.suppress(NameError, TypeError):  # such attributes arrive as plain values
+            types.update(get_type_hints(annotated))
+    return types
+
+
+def _can_be_ctrl_c() -> bool:
+    return (
+        threading.current_thread() is threading.main_thread()
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    )
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "(its __str__ raised too)"

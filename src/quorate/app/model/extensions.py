@@ -1,0 +1,93 @@
+"""What an app adds to all of its calls: a codec, declared exceptions, middleware and observers."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.model.codec import Codec
+from quorate.app.model.exceptions import Exceptions
+from quorate.app.model.headers import current_headers
+
+__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Proceed"]
+
+
+class CallInfo(msgspec.Struct, frozen=True):
+    """What middleware knows about an invocation.
+
+    ``kind`` is "call", "read", "cast", "stream", "message", "reminder", "timer", "job" or "broadcast".
+    """
+
+    kind: str
+    component: str
+    key: Any
+    method: str
+    headers: Mapping[str, str]
+
+
+Proceed: TypeAlias = Callable[[], Awaitable[Any]]
+Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
+Finish: TypeAlias = Callable[[BaseException | None], None]
+"""Called once when something has ended, with its error. It may run in another context than the beginning."""
+
+
+class Observer:
+    """Base class of metrics and tracing. The methods run in the event loop, and must not raise."""
+
+    def invoke(self, call: CallInfo) -> Finish | None:
+        """An invocation begins in the current context. It ends with its answer, which follows its commit."""
+        return None
+
+    def commit(self, component: str) -> Finish | None:
+        """The current invocation hands changes to the store."""
+        return None
+
+    def inject(self, headers: dict[str, str]) -> None:
+        """Add headers to an outgoing call or message."""
+
+    def count(self, event: str, component: str) -> None:
+        """An event has occurred, such as "activated", "slot_taken", "slot_moved", "interrupted" or "dropped"."""
+
+    def late(self, kind: str, component: str, seconds: float) -> None:
+        """A reminder, message or job is handled this long after it was due."""
+
+
+@final
+class Extensions:
+    """The extensions of one app."""
+
+    def __init__(self) -> None:
+        self.codec: Final = Codec()
+        self.exceptions: Final = Exceptions(self.codec)
+        self.middleware: Final[list[Middleware]] = []
+        self.observers: Final[list[Observer]] = []
+
+    def around(self, call: CallInfo, proceed: Proceed) -> Awaitable[Any]:
+        """Run user code inside all middleware. The first one that was declared is the outermost."""
+        for middleware in reversed(self.middleware):
+            proceed = functools.partial(middleware, call, proceed)
+        return proceed()
+
+    def observe(self, call: CallInfo) -> list[Finish]:
+        """Tell the observers that an invocation begins."""
+        return [finish for observer in self.observers if (finish := observer.invoke(call)) is not None]
+
+    def count(self, event: str, component: str) -> None:
+        """See :class:`Observer`."""
+        for observer in self.observers:
+            observer.count(event, component)
+
+    def late(self, kind: str, component: str, seconds: float) -> None:
+        """See :class:`Observer`."""
+        for observer in self.observers:
+            observer.late(kind, component, max(seconds, 0.0))
+
+    def outgoing_headers(self) -> dict[str, str] | None:
+        """Return the headers for a call or message of the current context."""
+        headers = dict(current_headers.get() or ())
+        for observer in self.observers:
+            observer.inject(headers)
+        return headers or None

@@ -1,0 +1,63 @@
+"""Calls a function of the user, whether it is ``async def`` or plain ``def``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from quorate.app.model.context import current
+from quorate.errors import ConfigError
+
+__all__ = ["call_function", "resolve", "wait"]
+
+T = TypeVar("T")
+
+
+async def call_function(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+    """Call a function and return its result. A plain function runs in a thread."""
+    if inspect.iscoroutinefunction(function):
+        return await resolve(function(*arguments, **named))
+    return await resolve(await _run_in_thread(lambda: function(*arguments, **named)))
+
+
+async def resolve(result: Any) -> Any:
+    """Await a result for as long as it is awaitable, as it is behind a decorator that does not know coroutines."""
+    while inspect.isawaitable(result):
+        result = await result
+    if inspect.isasyncgen(result) or inspect.isgenerator(result):
+        raise TypeError(f"{result.__qualname__} yields values, so its code has not run: only a @stream may yield")
+    return result
+
+
+async def _run_in_thread(function: Callable[[], Any]) -> Any:
+    """Run a function in the app's threads. If it has started, a cancellation takes effect only when it has ended."""
+    context = current.get()
+    if context is None:  # a unit test calls the method
+        return await asyncio.to_thread(function)
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    future = context.runtime.threads.submit(contextvars.copy_context().run, function)
+    future.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(ended.set))
+    is_cancelled = False
+    while not ended.is_set():
+        try:
+            await ended.wait()
+        except asyncio.CancelledError:  # noqa: PERF203
+            is_cancelled = True
+            future.cancel()
+    if is_cancelled:
+        raise asyncio.CancelledError
+    return future.result()
+
+
+def wait(call: Coroutine[Any, Any, T], /) -> T:
+    """The ``await`` of plain ``def`` methods and jobs: ``total = q.wait(self.state.get(int, default=0))``."""
+    context = current.get()
+    if context is None or asyncio._get_running_loop() is not None:
+        call.close()
+        raise ConfigError(
+            "wait() is for plain `def` methods and jobs: use `await` in `async def`, and app.connect_sync() elsewhere"
+        )
+    return asyncio.run_coroutine_threadsafe(call, context.runtime.loop).result()

@@ -1,0 +1,68 @@
+"""``self.state`` as components use it. :mod:`quorate.app.state` implements it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from typing import Any, Generic, TypeVar, overload
+
+__all__ = ["State", "StateMap"]
+
+T = TypeVar("T")
+
+
+class StateMap(ABC, Generic[T]):
+    """Values of one type by text keys. Each item is stored separately, so a write costs that item alone."""
+
+    @overload
+    async def get(self, key: str) -> T | None: ...
+    @overload
+    async def get(self, key: str, *, default: T) -> T: ...
+    @abstractmethod
+    async def get(self, key: str, *, default: T | None = None) -> T | None:
+        """Return the value of a key, or ``default``."""
+
+    @abstractmethod
+    async def put(self, key: str, value: T) -> None:
+        """Store the value of a key."""
+
+    @abstractmethod
+    async def delete(self, key: str) -> None:
+        """Delete a key, if it exists."""
+
+    @abstractmethod
+    async def clear(self) -> None:
+        """Delete all keys at once. Their room is freed in the background."""
+
+    @abstractmethod
+    def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
+        """Yield the keys with a prefix and their values, sorted by key. They are read page by page."""
+
+
+class State(ABC):
+    """The ``self.state`` of a component: one value, and any number of maps.
+
+    In an idempotent call, all writes are stored together when the method returns. Elsewhere each write is durable when
+    it returns. A write raises Moved if this worker does not own the key any more.
+    """
+
+    __slots__ = ()
+
+    @abstractmethod
+    async def get(self, type: type[T], *, default: T) -> T:
+        """Return the value as ``type``, or ``default`` if there is none. The store is read once per activation.
+
+        Raises InvalidArgument if the stored value does not fit the type, and Unsupported if it has a later schema.
+        """
+
+    @abstractmethod
+    async def put(self, value: Any) -> None:
+        """Store the value."""
+
+    @abstractmethod
+    async def delete(self) -> None:
+        """Delete the value. Maps and reminders stay."""
+
+    @abstractmethod
+    def map(self, name: str, type: type[T]) -> StateMap[T]:
+        """Return the map with this name, whose values have this type."""

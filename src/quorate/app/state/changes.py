@@ -1,0 +1,76 @@
+"""The changes that one commit makes to a key. Pure."""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.state.head import Head
+from quorate.app.state.messages import StoredMessage, message_name
+from quorate.app.state.store import Address, Entry, Kind
+
+__all__ = ["SWEEP_HEAD", "Changes", "Entries"]
+
+Entries: TypeAlias = dict[tuple[Kind, bytes], Entry]
+
+SWEEP_HEAD: Final = b"head"
+"""The name of the entry that sweeps a head. Other sweeps are named after the prefix of a cleared map."""
+
+
+@final
+class Changes:
+    """Writes of one key that are stored together."""
+
+    __slots__ = ("delivered", "entries", "fields", "generations", "messages")
+
+    def __init__(self, *entries: Entry, **fields: Any) -> None:
+        self.entries: Entries = {(entry.kind, entry.name): entry for entry in entries} if entries else {}
+        self.fields = fields
+        """New values for fields of the head."""
+        self.generations: dict[str, int] = {}
+        self.messages: list[StoredMessage] = []
+        self.delivered = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.fields or self.entries or self.messages)
+
+    def add(self, entry: Entry) -> None:
+        """Write or delete an entry."""
+        self.entries[entry.kind, entry.name] = entry
+
+    def remove_message(self, name: bytes) -> None:
+        """Take a message out of the outbox, which must contain it."""
+        self.add(Entry("message", name, None))
+        self.delivered += 1
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether the changes remove data, and add nothing but the records of that."""
+        if self.fields.get("value") or self.messages:
+            return False
+        entries = self.entries.values()
+        if any(entry.value is not None and entry.kind in ("item", "reminder") for entry in entries):
+            return False
+        return "value" in self.fields or any(entry.value is None or entry.kind == "sweep" for entry in entries)
+
+    def apply(self, address: Address, head: Head) -> Head:
+        """Return the new head, and add the entries that follow from it."""
+        fields = self.fields
+        if self.generations:
+            fields["generations"] = {**(head.generations or {}), **self.generations}
+        if self.messages or self.delivered:
+            for sequence, message in enumerate(self.messages, head.sent + 1):
+                # It is due at once, also by the clock of the next owner.
+                self.add(
+                    Entry("message", message_name(address, message, sequence), msgspec.msgpack.encode(message), 0.0)
+                )
+            fields["sent"] = head.sent + len(self.messages)
+            fields["unsent"] = head.unsent + len(self.messages) - self.delivered
+        if not fields:
+            return head
+        head = msgspec.structs.replace(head, **fields)
+        if not head.value and not head.has_sweep and head.expires:  # no later call may come to drop the results
+            self.add(Entry("sweep", SWEEP_HEAD, b"", head.expires))
+            head = msgspec.structs.replace(head, has_sweep=True)
+        return head

@@ -1,0 +1,113 @@
+"""The head of a key: its value, the results of recent idempotent calls, and counters for its entries. Pure.
+
+A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
+must not lose them therefore begins with the byte 2, which that version refuses to read.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.model.context import CallId
+from quorate.errors import InvalidArgument, Rejected
+
+__all__ = ["EMPTY", "Head", "Result", "decode_head", "encode_head"]
+
+_FORMAT_2: Final = b"\x02"
+
+
+class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The result of an idempotent call; see :class:`CallId`. ``expires`` is in seconds since 1970."""
+
+    caller: str
+    number: int
+    expires: float
+    value: msgspec.Raw
+    lowest: int = 0
+    digest: bytes = b""
+
+    def replay(self, call_id: CallId) -> msgspec.Raw:
+        """Return the value for a repeated call. Raises InvalidArgument if its arguments differ."""
+        if self.digest and call_id.digest and self.digest != call_id.digest:
+            raise InvalidArgument(
+                "this nested call was made before with other arguments: a repeated call must pass the same ones, so do "
+                "not derive them from the time or from random numbers, or use self.send()"
+                if "/" in call_id.caller
+                else "this idempotency_key was used before with other arguments: use a new key for a new request"
+            )
+        return self.value
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The head of a key. ``value`` is empty or has one item."""
+
+    schema: int
+    value: tuple[msgspec.Raw, ...]
+    results: tuple[Result, ...] = ()
+    has_sweep: bool = False
+    """Whether an entry is due when the results have expired."""
+    has_bundle: bool = False
+    """Whether an entry holds changes of reminders that did not fit into one commit."""
+    spilled_until: float = 0.0
+    """Until when results that did not fit here may be in entries."""
+    generations: dict[str, int] | None = None
+    """How often each map has been cleared."""
+    sent: int = 0
+    """The sequence number of the last message."""
+    unsent: int = 0
+    """The number of messages in the outbox."""
+
+    @property
+    def expires(self) -> float:
+        """When the last result expires; 0 if there is none."""
+        return max([self.spilled_until, *(result.expires for result in self.results)])
+
+    def find(self, call_id: CallId) -> Result | None:
+        """Return the result of a call that has been done before.
+
+        Raises Rejected for a late copy of a call whose result may have been dropped, such as the nested call of a
+        worker that was paused while another one repeated the outer call.
+        """
+        number, is_late = call_id.number, False
+        for result in self.results:
+            if result.number == number and result.caller == call_id.caller:
+                return result
+            if result.lowest > number and result.caller.partition("/")[0] == call_id.caller.partition("/")[0]:
+                is_late = True
+        if is_late:
+            raise Rejected("this is a late copy of an idempotent call that has been answered; it was not run again")
+        return None
+
+    def results_with(self, new: Result, now: float) -> tuple[Result, ...]:
+        """Return the results with a new one, and without those that no caller can ask for any more."""
+        root, lowest = new.caller.partition("/")[0], new.lowest
+        kept = []
+        for result in self.results:
+            if result.number < lowest and result.caller.startswith(root):
+                if result.expires > new.expires:  # the new result refuses late copies in its place
+                    new = msgspec.structs.replace(new, expires=result.expires)
+            elif result.expires > now:
+                kept.append(result)
+        return (*kept, new)
+
+
+EMPTY: Final = Head(0, ())
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(Head).decode
+
+
+def encode_head(head: Head) -> bytes:
+    """Return the bytes of a head; empty if nothing has to be stored."""
+    if head.sent or head.generations or head.spilled_until:
+        return _FORMAT_2 + _encode(head)
+    if head.has_sweep or head.has_bundle:
+        return _encode(head)
+    return _encode((head.schema, head.value, head.results)) if head.value or head.results else b""
+
+
+def decode_head(data: bytes) -> Head:
+    """Return the head for its bytes. Raises ``msgspec.DecodeError``."""
+    return _decode(data.removeprefix(_FORMAT_2)) if data else EMPTY

@@ -1,0 +1,359 @@
+"""The stored state of one key as its owner knows it, and the queue of its commits.
+
+One commit of a key is in flight at a time. Changes that arrive meanwhile build on it and are merged into the next one.
+If a commit fails, all later ones are discarded, and the key is loaded again. No task owns a commit, so no cancellation
+can leave it half handled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.model.clock import Clock
+from quorate.app.model.slots import SlotId
+from quorate.app.state.changes import Changes, Entries
+from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
+from quorate.app.state.store import Address, Commit, Entry, Kind, StateStore
+from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, QuorateError
+
+__all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage"]
+
+SETTLED_SECONDS: Final = 600.0
+"""How long an otherwise empty head stays to refuse a late commit."""
+CACHED_MAX: Final = 64
+CACHED_BYTES_MAX: Final = 1024
+"""A key remembers this many of the messages and receipts that it wrote, each up to this size."""
+BUNDLE: Final = b"reminders"
+
+Callback: TypeAlias = Callable[[QuorateError | None], None]
+
+_log = logging.getLogger("quorate.app")
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    """What all keys of a worker share."""
+
+    store: StateStore
+    clock: Clock
+    require: Callable[[str], Awaitable[None]]
+    """Enables a feature that workers of Quorate 0.1 would misread, or raises Unsupported."""
+
+
+@final
+class SlotState:
+    """The keys of one owned slot that are in use.
+
+    ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
+    """
+
+    __slots__ = ("_is_taken", "epoch", "keys", "slot_id", "storage", "written")
+
+    def __init__(
+        self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None]
+    ) -> None:
+        self.storage = storage
+        self.slot_id = slot_id
+        self.epoch = epoch
+        self.written = written
+        self.keys: dict[bytes, KeyState] = {}
+        self._is_taken = False
+
+    async def take(self) -> None:
+        """Shut out the former owner. This must precede every read, or the read could miss that owner's last commit."""
+        if not self._is_taken:
+            await self.storage.store.take(self.slot_id, self.epoch)
+            self._is_taken = True
+
+    def open(self, key: bytes, shown: str) -> KeyState:
+        """Return the state of a key. Its user has to close it."""
+        state = self.keys.get(key)
+        if state is None:
+            state = self.keys[key] = KeyState(self, key, shown)
+        state.users += 1
+        return state
+
+
+@final
+class Batch:
+    """One commit that is in flight or waits for its turn."""
+
+    __slots__ = ("callbacks", "data", "entries", "head", "is_deletion", "is_open", "size")
+
+    def __init__(self, head: Head) -> None:
+        self.head = head
+        self.data: bytes | None = None
+        self.entries: Entries = {}
+        self.size = 0
+        self.is_deletion = True
+        self.is_open = True
+        self.callbacks: list[Callback] = []
+
+    async def wait(self) -> None:
+        """Wait until the pending batch is durable, or raise its error."""
+        future: asyncio.Future[QuorateError | None] = asyncio.Future()
+        self.callbacks.append(lambda error: None if future.done() else future.set_result(error))
+        error = await future
+        if error is not None:
+            raise error
+
+
+@final
+class KeyState:
+    """The state of one key. Its activation shares it with the outbox and with sweeps, which need no activation."""
+
+    __slots__ = (
+        "_cache", "_in_doubt", "_loading", "_version", "address", "committed", "failures", "is_loaded", "latest",
+        "queue", "shown", "size", "slot", "users",
+    )  # fmt: skip
+
+    def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
+        self.slot = slot
+        self.address = Address(*slot.slot_id, key)
+        self.shown = shown
+        self.users = 0
+        self.is_loaded = False
+        self.committed = EMPTY
+        self.latest = EMPTY
+        """The head after all pending commits."""
+        self.size = 0
+        """The size of the latest head in bytes."""
+        self.failures = 0
+        """The number of failed commits. Whatever was read before it last changed may be wrong."""
+        self.queue: list[Batch] = []
+        self._version = 0
+        self._in_doubt = False
+        self._loading: asyncio.Lock | None = None
+        self._cache: Entries | None = None
+
+    def close(self) -> None:
+        """End one use of the state."""
+        self.users -= 1
+        self._forget_if_unused()
+
+    def _forget_if_unused(self) -> None:
+        if not (self.users or self.queue or self._in_doubt):
+            del self.slot.keys[self.address.key]
+
+    # Reading
+
+    async def load(self) -> None:
+        """Read the head, unless it is known."""
+        while not self.is_loaded:
+            loading = self._loading = self._loading or asyncio.Lock()
+            async with loading:
+                if self._loading is loading:
+                    await self.slot.take()
+                    await self._read_head()
+                    if self._in_doubt:
+                        await self._settle()
+                    self.is_loaded, self._loading = True, None
+
+    async def _read_head(self) -> None:
+        self._version, data = await self.slot.storage.store.load(self.address)
+        try:
+            self.committed = self.latest = decode_head(data)
+        except msgspec.DecodeError as error:
+            raise InvalidArgument(
+                f"the stored state of {self.shown} cannot be read: {error}. A later version of Quorate or another "
+                "program has written it: upgrade this worker, or restore a backup"
+            ) from None
+        self.size = len(data)
+
+    async def _settle(self) -> None:
+        """Give the head a new version, so that a commit with an unknown outcome cannot take effect later."""
+        storage = self.slot.storage
+        while self._in_doubt:
+            changes, version = Changes(), self._version
+            if not self.size:
+                changes = Changes(results=(Result("", 0, storage.clock.now() + SETTLED_SECONDS, msgspec.Raw(b"\xc0")),))
+            head = changes.apply(self.address, self.committed)
+            entries = list(changes.entries.values())
+            self.slot.written(self.address.key, entries, False)
+            commit = Commit(self.address, self.slot.epoch, version, encode_head(head), entries, is_deletion=True)
+            try:
+                self._version = await storage.store.commit(commit)
+            except Moved:
+                await self._read_head()  # that commit may have arrived just now
+                if self._version == version:
+                    raise
+            else:
+                self.committed = self.latest = head
+                self._in_doubt = False
+
+    async def get(self, kind: Kind, name: bytes, *, pending: bool = True) -> Entry | None:
+        """Return an entry, by default as it will be after the pending commits."""
+        await self.load()
+        for batch in reversed(self.queue) if pending else ():
+            entry = batch.entries.get((kind, name))
+            if entry is not None:
+                return None if entry.value is None else entry
+        if self._cache and (kind, name) in self._cache:
+            return self._cache[kind, name]
+        return await self.slot.storage.store.get(self.address, kind, name)
+
+    async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """Return committed entries; see :meth:`StateStore.scan`."""
+        await self.load()
+        if kind == "message" and self._cache is not None:
+            names = [name for cached, name in self._cache if cached == kind]
+            if len(names) == self.committed.unsent:
+                return [self._cache[kind, name] for name in sorted(names) if start <= name < end][:limit]
+        return await self.slot.storage.store.scan(self.address, kind, start, end, limit)
+
+    # Writing
+
+    async def commit(self, changes: Changes) -> None:
+        """Store changes, and wait until they are durable."""
+        await self.load()
+        await self.submit(changes).wait()
+
+    def submit(self, changes: Changes, *, merge: bool = False) -> Batch:
+        """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
+
+        Raises LimitExceeded, and changes nothing then.
+        """
+        assert self.is_loaded, "a commit needs the version of the key"
+        was_idle = not self.queue
+        head = changes.apply(self.address, self.latest)
+        if len(changes.entries) > self.slot.storage.store.entries_max:
+            batch = self._bundle(head, changes)
+        else:
+            batch = self._enqueue(head, changes.entries, changes.is_deletion)
+        if was_idle and merge:
+            asyncio.get_running_loop().call_soon(self._send)
+        elif was_idle:
+            self._send()
+        return batch
+
+    def _enqueue(self, head: Head, entries: Entries, is_deletion: bool) -> Batch:
+        store, data = self.slot.storage.store, None
+        size = sum(len(entry.value or b"") for entry in entries.values()) if entries else 0
+        if head is not self.latest:
+            data = encode_head(head)
+            self.latest, self.size = head, len(data)
+        batch = self.queue[-1] if self.queue else None
+        if (
+            batch is None
+            or not batch.is_open
+            or len(batch.entries) + len(entries) > store.entries_max
+            or batch.size + size + self.size > store.value_max // 2
+        ):
+            batch = Batch(head)
+            self.queue.append(batch)
+        if data is not None:
+            batch.head, batch.data = head, data
+        batch.entries.update(entries)
+        batch.size += size
+        batch.is_deletion &= is_deletion
+        batch.is_open = self.size <= store.value_max // 2  # a head that may be refused takes no other change with it
+        return batch
+
+    def _bundle(self, head: Head, changes: Changes) -> Batch:
+        """Store more reminders than fit into a commit as one entry, and then expand that entry."""
+        entries_max = self.slot.storage.store.entries_max
+        reminders = [entry for entry in changes.entries.values() if entry.kind == "reminder"]
+        entries = {name: entry for name, entry in changes.entries.items() if entry.kind != "reminder"}
+        entries["bundle", BUNDLE] = Entry("bundle", BUNDLE, msgspec.msgpack.encode(reminders), 0.0)
+        if len(entries) > entries_max:
+            raise LimitExceeded(
+                f"a commit of {self.shown} has {len(changes.entries)} map items, messages and other entries, and this "
+                f"store takes {entries_max}; nothing was stored: spread the work over several calls"
+            )
+        batch = self._enqueue(msgspec.structs.replace(head, has_bundle=True), entries, changes.is_deletion)
+        self._expand(reminders)
+        return batch
+
+    def _expand(self, reminders: list[Entry]) -> Batch:
+        step = self.slot.storage.store.entries_max
+        for start in range(0, len(reminders), step):
+            self._enqueue(self.latest, Changes(*reminders[start : start + step]).entries, True)
+        head = msgspec.structs.replace(self.latest, has_bundle=False)
+        return self._enqueue(head, Changes(Entry("bundle", BUNDLE, None)).entries, True)
+
+    async def unbundle(self) -> None:
+        """Finish the expansion of a bundle that a failure has interrupted. This must precede any use of reminders."""
+        while True:
+            await self.load()
+            head = self.latest
+            entry = await self.get("bundle", BUNDLE)
+            if self.is_loaded and self.latest is head:  # otherwise another task may have expanded it
+                break
+        if entry is not None and entry.value:
+            was_idle = not self.queue
+            batch = self._expand(msgspec.msgpack.decode(entry.value, type=list[Entry]))
+            if was_idle:
+                self._send()
+            await batch.wait()
+
+    def _send(self) -> None:
+        batch = self.queue[0]
+        batch.is_open = False
+        entries = list(batch.entries.values())
+        commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
+        try:
+            future: asyncio.Future[int] = asyncio.ensure_future(self.slot.storage.store.commit(commit))
+        except Exception as error:
+            future = asyncio.Future()
+            future.set_exception(error)
+        future.add_done_callback(self._receive)
+
+    def _receive(self, future: asyncio.Future[int]) -> None:
+        batch = self.queue.pop(0)
+        try:
+            self._version = future.result()
+        except (Exception, asyncio.CancelledError) as error:
+            self._fail(batch, error)
+        else:
+            self.committed = batch.head
+            if self.queue:
+                self._send()
+            if batch.entries:
+                self._remember(batch.entries)
+                self.slot.written(self.address.key, batch.entries.values(), True)
+            for callback in batch.callbacks:
+                callback(None)
+        self._forget_if_unused()
+
+    def _remember(self, entries: Entries) -> None:
+        for name, entry in entries.items():
+            if entry.kind in ("message", "received"):
+                cache = self._cache = self._cache or {}
+                cache.pop(name, None)
+                if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX:
+                    cache[name] = entry
+                    if len(cache) > CACHED_MAX:
+                        del cache[next(iter(cache))]
+
+    def _fail(self, batch: Batch, cause: BaseException) -> None:
+        if isinstance(cause, Moved):
+            error: QuorateError = Moved(
+                f"{self.shown} does not belong to this worker any more (epoch {self.slot.epoch}), or another program "
+                "has changed its stored state; nothing was written"
+            )
+        elif isinstance(cause, QuorateError):
+            error = cause
+        else:
+            error = Indeterminate(f"the store of {self.shown} raised {cause!r}; the commit may have happened")
+            _log.warning("%s", error, exc_info=cause)
+        discarded, self.queue = self.queue, []
+        self.failures += 1
+        self.is_loaded, self._cache = False, None
+        if isinstance(error, Indeterminate):
+            self._in_doubt = True
+            self.slot.written(self.address.key, batch.entries.values(), False)
+        for callback in batch.callbacks:
+            callback(error)
+        for later in discarded:
+            for callback in later.callbacks:
+                callback(self.discarded())
+
+    def discarded(self) -> Moved:
+        """Return the error of an invocation that built on a failed commit. Callers send it again."""
+        return Moved(f"an earlier commit of {self.shown} has failed, so this call was discarded; try again")

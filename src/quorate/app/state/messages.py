@@ -1,0 +1,54 @@
+"""The stored form of the messages that components send. Pure.
+
+A message is an entry of its sender. Its name is the id of the pair of sender and receiver, and then a sequence number,
+so the messages of a pair are sorted in the order in which they were sent.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.model.context import fingerprint
+from quorate.app.model.slots import place_of
+from quorate.app.state.store import Address
+
+__all__ = ["PAIR_BYTES", "Receipt", "StoredMessage", "message_name", "sequence_of"]
+
+PAIR_BYTES: Final = 32
+
+
+class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
+    """A call that waits in an outbox. ``place`` names a daemon; the slot of any other receiver follows from its key."""
+
+    id: str
+    component: str
+    key: bytes
+    place: str
+    method: str
+    arguments: bytes
+    sent_at: float
+    headers: dict[str, str] | None = None
+    failures: int = 0
+    error: str = ""
+
+
+class Receipt(msgspec.Struct, array_like=True, frozen=True):
+    """The last message of a pair that its receiver has handled, or has skipped because the sender set it aside."""
+
+    sequence: int
+    is_skipped: bool = False
+
+
+def message_name(sender: Address, message: StoredMessage, sequence: int) -> bytes:
+    """Return the name of a message's entry. It does not depend on the number of slots."""
+    pair = fingerprint(
+        sender.component, sender.key, place_of(sender.slot), message.component, message.key, message.place
+    )
+    return f"{pair}{sequence:016x}".encode()
+
+
+def sequence_of(name: bytes) -> int:
+    """Return the sequence number in the name of a message."""
+    return int(name[PAIR_BYTES:], 16)

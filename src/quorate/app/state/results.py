@@ -1,0 +1,80 @@
+"""Keeps the results of idempotent calls, so that a repeated call returns the first result and has no effect.
+
+An ordinary result lives in the head for about a minute. A result for an ``idempotency_key=`` has an entry of its own,
+and so has an ordinary one that the head has no room for.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import msgspec
+
+from quorate.app.model.context import CallId
+from quorate.app.state.changes import Changes
+from quorate.app.state.head import Result
+from quorate.app.state.key import KeyState
+from quorate.app.state.store import Entry
+from quorate.errors import Unsupported
+
+__all__ = ["find_result", "keep_result"]
+
+RESULTS_MAX: Final = 2000
+"""The most results in one head."""
+KEPT_SECONDS: Final = 60.0
+"""How long a result is kept after the last moment at which its call may be repeated, because clocks differ."""
+OVERHEAD_BYTES: Final = 128
+"""At least the size of a result, or of a head, without its value."""
+
+
+async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
+    """Return the result of a call of a loaded key, or None if the call has to run."""
+    head = state.latest
+    if not call_id.number:
+        await state.slot.storage.require("idempotency_key=")
+    result = head.find(call_id) if call_id.number else None
+    if result is None and (not call_id.number or head.spilled_until):
+        entry = await state.get("result", _name(call_id))
+        if entry is not None and entry.value:
+            result = msgspec.msgpack.decode(entry.value, type=Result)
+    return None if result is None else result.replay(call_id)
+
+
+async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value: bytes) -> None:
+    """Add the result of a call to its changes."""
+    head, now = state.latest, state.slot.storage.clock.now()
+    expires = now + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
+    result = Result(call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest)
+    if call_id.number:
+        results = head.results_with(result, now)
+        if _fit(state, changes, results) or not await _can_spill(state):
+            changes.fields["results"] = results
+            if 0 < head.spilled_until < now:
+                changes.fields["spilled_until"] = 0.0
+            return
+        changes.fields["results"] = tuple(kept for kept in head.results if kept.expires > now)
+        changes.fields["spilled_until"] = max(head.spilled_until, expires)
+    changes.add(Entry("result", _name(call_id), msgspec.msgpack.encode(result), expires))
+
+
+def _fit(state: KeyState, changes: Changes, results: tuple[Result, ...]) -> bool:
+    if len(results) > RESULTS_MAX:
+        return False
+    value = changes.fields.get("value", state.latest.value)
+    room = state.slot.storage.store.value_max - (len(value[0]) if value else 0)
+    if room < 0 or state.size + len(results[-1].value) + 2 * OVERHEAD_BYTES <= room:
+        return True  # a value that is too large by itself is for the store to judge
+    return len(msgspec.msgpack.encode(results)) + OVERHEAD_BYTES <= room
+
+
+async def _can_spill(state: KeyState) -> bool:
+    try:
+        await state.slot.storage.require("keeping this many results")
+    except Unsupported:  # an older worker looks for results only in the head
+        return False
+    return True
+
+
+def _name(call_id: CallId) -> bytes:
+    return f"{call_id.caller}.{call_id.number}".encode()

@@ -1,0 +1,66 @@
+"""Errors as messages. The class of an error says whether the call happened, so it must survive the way."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate import errors
+from quorate.app.model.slots import Claim
+from quorate.app.transport.wire import Failure
+from quorate.errors import CallFailed, Moved, QuorateError
+
+__all__ = ["MovedTo", "decode_error", "encode_error"]
+
+TEXT_MAX: Final = 100_000
+
+_CLASSES: Final[dict[str, type[QuorateError]]] = {
+    name: getattr(errors, name)
+    for name in (
+        "CallCycle", "ConfigError", "Indeterminate", "InvalidArgument", "LimitExceeded", "Moved", "Overloaded",
+        "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
+    )
+}  # fmt: skip
+"""The classes that callers of every version know."""
+_NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} | {
+    errors.AccessDenied: "Rejected",
+    errors.NotHappened: "Unreachable",  # the store is away, and the caller tries again
+    QuorateError: "Indeterminate",
+}
+
+
+class MovedTo(Moved):
+    """Moved, with the claim of the next owner. Its session is not known."""
+
+    def __init__(self, text: str, claim: Claim) -> None:
+        super().__init__(text)
+        self.claim = claim
+
+
+def encode_error(id: int, error: QuorateError) -> Failure:
+    """Convert an error into a message."""
+    message = _sendable(str(error))
+    if isinstance(error, CallFailed):
+        cause = None if error.original is error else encode_error(0, error.original)
+        return Failure(
+            id, "CallFailed", message, error.type, _sendable(error.text), declared=error._declared, cause=cause
+        )
+    if isinstance(error, MovedTo):
+        return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
+    return Failure(id, next(_NAMES[cls] for cls in type(error).__mro__ if cls in _NAMES), message)
+
+
+def _sendable(text: str) -> str:
+    """Escape characters that UTF-8 cannot encode, such as those in the names of some files."""
+    return text[:TEXT_MAX].encode(errors="backslashreplace").decode()
+
+
+def decode_error(failure: Failure) -> QuorateError:
+    """Convert a message into the error that it stands for."""
+    if failure.worker:
+        return MovedTo(failure.message, Claim(failure.worker, 0, failure.epoch))
+    if failure.error in _CLASSES:
+        return _CLASSES[failure.error](failure.message)
+    error = CallFailed(failure.message, type=failure.raised, text=failure.text)
+    error._declared = failure.declared
+    error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
+    return error
