@@ -226,11 +226,15 @@ def test_workers_have_to_agree_on_a_component() -> None:
         async with quorate.aio.local() as client:
             first, _ = version(4, "old")
             async with first.run(client):
-                second, _ = version(8, "old")
+                second, Resized = version(8, "old")
                 with pytest.raises(
                     ConfigError, match="Cart is sharded with 8 slots here, and sharded with 4 slots for"
                 ):
                     await second.run(client).__aenter__()
+                async with second.connect(client):
+                    key = next(key for key in map(str, range(100)) if Resized.at(key).slot == 1)
+                    with pytest.raises(ConfigError, match="Cart has 4 slots, and the caller declares another number"):
+                        await Resized.at(key).old()
                 newer, Cart = version(4, "old", "new")
                 async with newer.connect(client):
                     assert await Cart.at("a").old() == "done"

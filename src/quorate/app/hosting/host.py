@@ -37,7 +37,7 @@ from quorate.app.state.key import Storage
 from quorate.app.state.sweeps import sweep
 from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, End, HandOver, SendAnswer
-from quorate.errors import InvalidArgument, Moved, Overloaded, QuorateError, Unsupported
+from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Unsupported
 
 __all__ = ["Host"]
 
@@ -242,6 +242,11 @@ class Host:
 
     def _activate(self, owned: OwnedSlot, key: bytes) -> Activation:
         definition, name = owned.definition, owned.definition.name
+        if not definition.is_always_active and definition.slot_of(key) != owned.slot_id[1]:
+            raise ConfigError(
+                f"{name} has {definition.declaration.slots} slots, and the caller declares another number: restart it "
+                "with the current version of the app"
+            )
         if self.active[name] >= definition.max_active and not self._evict(name):
             raise Overloaded(
                 f"{self.active[name]} keys of {name} are active in this worker, and none of them is idle; raise "

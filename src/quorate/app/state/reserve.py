@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from quorate.api.aio_client import Transaction
 from quorate.api.core import Committed
-from quorate.errors import InvalidArgument, LimitExceeded, NotHappened
+from quorate.errors import LimitExceeded
 
 __all__ = ["commit_with_reserve"]
 
@@ -25,10 +25,7 @@ async def commit_with_reserve(transaction: Transaction, **options: Any) -> Commi
     try:
         return await transaction.commit(**options)
     except LimitExceeded as full:
-        try:
-            committed = await transaction.commit(reserve=True, **options)
-        except (NotHappened, InvalidArgument):  # other services and older clusters have no reserve
-            raise full from None
+        committed = await transaction.commit(reserve=True, **options)
         if time.monotonic() >= _warned_at + WARN_SECONDS:
             _warned_at = time.monotonic()
             _log.warning("the store is full, so components can only read and delete state: %s", full)
