@@ -7,6 +7,8 @@ processor time, which is that of a call in its caller and in the worker together
 
 With --distance 0.06 only moves are measured, and each request to the cluster takes 60 ms longer. What callers notice
 then depends on how many requests follow each other, and hardly on the processor.
+
+With --before PYTHON only calls are measured, in turns with the build of Quorate that this Python has.
 """
 
 from __future__ import annotations
@@ -28,12 +30,13 @@ from typing import Any, Final
 
 import quorate.app as q
 from beside import HERE, answer, child, machine, order, processor_seconds, resident_bytes, table
-from quorate.app.transport.wire import FRAME_MESSAGES_MAX
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 
 PAYLOAD = b"x" * 100
 OUTSTANDING = 256
+FRAME_MESSAGES_MAX = 64
+"""As in the framework."""
 SLOTS = (256, 1024)
 CALM_SECONDS = 0.5
 """As long as a worker needs to join: the longest call without a move is what the machine and the event loops add."""
@@ -60,6 +63,10 @@ def app_of(slots: int, encrypt: bool = False) -> tuple[q.App, Any]:
             await self.state.put(self.total + 1)
             self.total += 1
             return self.total
+
+        @q.call(idempotent=True)
+        async def add_once(self) -> None:
+            await self.state.put(await self.state.get(int, default=0) + 1)
 
     return app, app.sharded(slots=slots, max_active=1_000_000)(Bench)
 
@@ -306,6 +313,46 @@ async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
     return found
 
 
+async def take_turns(url: str) -> None:
+    """Measure the calls of this build once for each line of input."""
+    app, Bench = app_of(SLOTS[0])
+    with worker(url, "w1", SLOTS[0]) as process:
+        join(process)
+        async with app.connect(url):
+            plain, once = Bench.at("plain", timeout=60.0), Bench.at("once", timeout=60.0)
+            while await asyncio.to_thread(sys.stdin.readline):
+                echo = await measured(lambda: plain.echo(PAYLOAD), process.pid, 12_800)
+                add, add_once = await in_turns(plain.add, once.add_once, 100)
+                times = {
+                    "call, p50": echo["p50_us"], f"call, {OUTSTANDING} outstanding": 1e6 / echo["per_second"],
+                    "its processor time": echo["used_us"], "stored increment, p50": add, "idempotent one, p50": add_once,
+                }  # fmt: skip
+                print(json.dumps(times), flush=True)
+
+
+def compare(python: str, rounds: int) -> str:
+    """Return a table of the calls of another build and of this one."""
+    before: list[dict[str, float]] = []
+    after: list[dict[str, float]] = []
+    with (
+        ProcessCluster(3) as cluster,
+        child([HERE / "app.py", "--turns", f"{cluster.url}/before"], python=python) as other,
+        child([HERE / "app.py", "--turns", f"{cluster.url}/after"]) as this,
+    ):
+        for process, turns in [(other, before), (this, after)] * rounds:
+            order(process, None)
+            turns.append(answer(process))
+    rows = [
+        [
+            name,
+            *(f"{statistics.median(turn[name] for turn in turns):.1f}" for turns in (before, after)),
+            ratio(after, name, before),
+        ]
+        for name in before[0]
+    ]
+    return f"{machine()}\n\n{table(['µs', 'before', 'after', 'ratio'], rows)}"
+
+
 async def moves(url: str, slots: int) -> dict[str, float]:
     """What callers of two keys notice when a worker joins, and when the owner of one of them is killed."""
     app, Bench = app_of(slots)
@@ -479,6 +526,8 @@ if __name__ == "__main__":
         move_away(float(os.environ[DISTANCE]))
     if sys.argv[1:2] == ["--worker"]:
         asyncio.run(serve(sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5] == "1"))
+    elif sys.argv[1:2] == ["--turns"]:
+        asyncio.run(take_turns(sys.argv[2]))
     elif sys.argv[1:2] == ["--echo"]:
         asyncio.run(serve_echo())
     elif sys.argv[1:2] == ["--xoscar"]:
@@ -491,7 +540,11 @@ if __name__ == "__main__":
         parser.add_argument("--keys", type=int, default=100_000, help="active keys of the measure of memory")
         parser.add_argument("--distance", type=float, help="only measure moves, with requests that take so much longer")
         parser.add_argument("--json", action="store_true")
+        parser.add_argument("--before", metavar="PYTHON", help="only measure calls, beside another build")
         options = parser.parse_args()
+        if options.before:
+            print(compare(options.before, options.rounds))
+            sys.exit()
         if options.distance is not None:
             os.environ[DISTANCE] = str(options.distance)
             move_away(options.distance)

@@ -55,10 +55,10 @@ def said_of(floor: dict[str, Any]) -> str:
 
 
 @contextmanager
-def child(command: Sequence[Any], **settings: Any) -> Iterator[subprocess.Popen[str]]:
+def child(command: Sequence[Any], python: str = sys.executable, **settings: Any) -> Iterator[subprocess.Popen[str]]:
     """A process that ends when its standard input does; it is killed, by its own id, if it does not."""
     process = subprocess.Popen(
-        [sys.executable, *map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **settings
+        [python, *map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **settings
     )
     assert process.stdin is not None
     assert process.stdout is not None
