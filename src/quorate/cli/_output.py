@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,18 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-__all__ = ["aligned", "bar", "console", "fitted", "is_terminal", "percent", "print_json", "table", "visible"]
+__all__ = [
+    "aligned",
+    "bar",
+    "console",
+    "fitted",
+    "is_terminal",
+    "percent",
+    "print_json",
+    "table",
+    "utc_time",
+    "visible",
+]
 
 PIPE_WIDTH = 10_000
 """The width of a pipe. It is so large that nothing is cut or wrapped."""
@@ -128,3 +140,12 @@ def bar(value: float, most: float, width: int = 24) -> str:
 
 def print_json(document: Any) -> None:
     click.echo(json.dumps(document, ensure_ascii=False, indent=2))
+
+
+def utc_time(seconds: float) -> str:
+    """Format seconds since 1970.
+
+    >>> utc_time(1.5)
+    '1970-01-01T00:00:01Z'
+    """
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))

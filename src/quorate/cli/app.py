@@ -9,7 +9,6 @@ import asyncio
 import importlib
 import os
 import sys
-import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -19,16 +18,16 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate import aio
+from quorate.cli._app_jobs import jobs
 from quorate.cli._client import client_options
 from quorate.cli._logs import begin
-from quorate.cli._output import aligned, console, fitted, print_json, visible
+from quorate.cli._output import aligned, console, fitted, print_json, utc_time, visible
 from quorate.cli._parent_watch import die_with_parent
 from quorate.cli._up_home import DIRECTORY, Home, running_url
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
-    from quorate.app import App
     from quorate.app.hosting.problems import Problem
     from quorate.app.placement.table import Table
 
@@ -195,8 +194,8 @@ def _status(name: str, table: Table, problems: dict[str, list[Problem]]) -> dict
     failing = [
         {
             "component": problem.component, "subject": problem.subject, "action": problem.action, "worker": worker,
-            "error": problem.error, "failures": problem.failures, "failed_at": _time(problem.failed_at),
-            "retry_at": None if problem.retry_at is None else _time(problem.retry_at),
+            "error": problem.error, "failures": problem.failures, "failed_at": utc_time(problem.failed_at),
+            "retry_at": None if problem.retry_at is None else utc_time(problem.retry_at),
         }
         for worker, found in problems.items()
         for problem in found
@@ -363,101 +362,7 @@ def replace_certificate(name: str, url: str | None, timeout: float, as_json: boo
     _done(as_json, f"new connections of {name} use a new certificate")
 
 
-@app.command()
-@click.argument("target", metavar="MODULE:APP")
-@click.argument("job", required=False)
-@click.option("--trigger", is_flag=True, help="Run JOB now.")
-@client_options
-def jobs(target: str, job: str | None, trigger: bool, url: str | None, timeout: float, as_json: bool) -> None:
-    """List the jobs of an app, or the last runs of JOB.
-
-    It asks the workers, so one of them must run.
-    """
-    from quorate.cli._app_workers import load
-
-    program = load(target)
-    if trigger:
-        if job is None:
-            raise InvalidArgument("--trigger needs a job; write `quorate app jobs MODULE:APP JOB --trigger`")
-        id = asyncio.run(_triggered(program, job, url, timeout))
-        if as_json:
-            print_json({"run": id})
-        else:
-            click.echo(visible(id))
-        return
-    documents = asyncio.run(_jobs(program, job, url, timeout))
-    if as_json:
-        print_json({"jobs": documents})
-    elif not documents:
-        click.echo(f"{program.name} has no jobs; declare them with @app.cron or @app.every")
-    elif job is None:
-        _show_jobs(documents)
-    else:
-        _show_runs(documents[0])
-
-
-async def _triggered(program: App, job: str, url: str | None, timeout: float) -> str:
-    async with aio.connect(url, timeout=timeout) as client, program.connect(client):
-        return await program.trigger(job)
-
-
-async def _jobs(program: App, job: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
-    documents = []
-    async with aio.connect(url, timeout=timeout) as client, program.connect(client):
-        for name in program.jobs if job is None else [job]:
-            record = await program.record(name)
-            schedule = program.jobs[name].schedule
-            runs = [
-                {"id": run.id, "due": _time(run.due), "state": "running" if run.begun else "waiting",
-                 "attempts": run.attempts, "ended": None, "error": run.error or None,
-                 "starts": _time(run.starts) if run in record.active and not run.begun else None}
-                for run in (*record.waiting, *record.active)
-            ]  # fmt: skip
-            runs += [
-                {"id": run.id, "due": _time(run.due), "state": run.outcome, "attempts": run.attempts,
-                 "ended": _time(run.ended), "error": run.error or None, "starts": None}
-                for run in reversed(record.history)
-            ]  # fmt: skip
-            due = next(schedule.after(time.time()), None)
-            documents.append({"name": name, "schedule": repr(schedule), "next": due and _time(due), "runs": runs})
-    return documents
-
-
-def _time(seconds: float) -> str:
-    """
-    >>> _time(1.5)
-    '1970-01-01T00:00:01Z'
-    """
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
-
-
-def _show_jobs(documents: list[dict[str, Any]]) -> None:
-    rows = []
-    for document in documents:
-        state, error = next(((run["state"], run["error"] or "") for run in document["runs"]), ("", ""))
-        rows.append([
-            visible(document["name"]), document["schedule"], document["next"] or "never", state,
-            visible(error.partition("\n")[0]),
-        ])  # fmt: skip
-    out = console()
-    columns = ["job", "schedule", "next run", "last run", "error"]
-    out.print(fitted(out, columns, rows, left=5, spare=("schedule",), wrapped="error"))
-
-
-def _show_runs(document: dict[str, Any]) -> None:
-    if not document["runs"]:
-        click.echo(f"{visible(document['name'])} has not run yet; next run: {document['next'] or 'never'}")
-        return
-    out = console()
-    rows = [
-        [
-            visible(run["id"]), run["state"], run["starts"] or "", run["ended"] or "", visible(run["error"] or ""),
-            str(run["attempts"]),
-        ]
-        for run in document["runs"]
-    ]  # fmt: skip
-    columns = ["run", "state", "starts", "ended", "error", "attempts"]
-    out.print(fitted(out, columns, rows, left=5, spare=("ended", "attempts", "starts"), wrapped="error"))
+app.add_command(jobs)
 
 
 async def _changed(name: str, url: str | None, timeout: float, change: Any) -> None:
