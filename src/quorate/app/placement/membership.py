@@ -131,6 +131,7 @@ class Membership:
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
             await self._register_name(session)
+            self._check_declarations()  # a component may have been removed meanwhile
             if self._check is not None:  # the state may have been migrated while this worker was paused
                 await self._check()
         except BaseException:

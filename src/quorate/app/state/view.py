@@ -336,8 +336,10 @@ class _Map(StateMap[T]):
 
     async def _write(self, key: str, data: bytes | None) -> None:
         await self._view.prepare("self.state.map()")
-        changes = self._view.edit()
-        changes.add(Entry("item", self._entry_name(self._view.key.latest, key), data))
+        changes, head = self._view.edit(), self._view.key.latest
+        changes.add(Entry("item", self._entry_name(head, key), data))
+        if data is not None and not head.generations:  # only keys with a head are listed
+            changes.generations.setdefault(self._name, 0)
         await self._view.save(changes)
 
     async def clear(self) -> None:
