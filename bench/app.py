@@ -325,7 +325,8 @@ async def take_turns(url: str) -> None:
                 add, add_once = await in_turns(plain.add, once.add_once, 100)
                 times = {
                     "call, p50": echo["p50_us"], f"call, {OUTSTANDING} outstanding": 1e6 / echo["per_second"],
-                    "its processor time": echo["used_us"], "stored increment, p50": add, "idempotent one, p50": add_once,
+                    "its processor time": echo["used_us"], "stored increment, p50": add,
+                    "idempotent one, p50": add_once,
                 }  # fmt: skip
                 print(json.dumps(times), flush=True)
 
