@@ -120,9 +120,9 @@ def test_killed_process_disappears(one_node: quorate.Node, threads: quorate.Clie
 
 def test_lost_session_is_replaced(threads: quorate.Client) -> None:
     with threads.services.register("api", "127.0.0.1", 8000, ttl=2.0) as registration:
-        old = registration._entry._session
+        old = registration._entry._listing._session
         old.limit(0)  # as if the process had been paused for longer than the time to live
-        assert until(lambda: registration._entry._session is not old, PATIENCE)
+        assert until(lambda: registration._entry._listing._session is not old, PATIENCE)
         assert until(lambda: addresses(threads.services.discover("api")) == ["127.0.0.1:8000"], PATIENCE)
 
 

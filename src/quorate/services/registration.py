@@ -1,7 +1,7 @@
-"""An instance that this process has registered: a key that belongs to a session, kept for as long as the process wants.
+"""An instance that this process has registered, kept for as long as the process wants.
 
-One script in the background is the only one that writes the key: it opens a new session when one is lost, runs the
-checks, and writes what methods have changed.
+One script in the background is the only one that writes its listing: it runs the checks, writes what methods have
+changed, and writes again when the listing is due.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from quorate.client.flow import seconds
-from quorate.errors import QuorateError, Rejected, RequestTimeout, SessionLost
+from quorate.errors import AccessDenied, QuorateError, Rejected, RequestTimeout
 from quorate.mapping.scripts import Bell, Runner, Script
 from quorate.services.checks import Check, Monitor
-from quorate.services.instance import DRAINING, FAILING, PASSING, Instance, encoded, instance_of, prefix_of
-
-if TYPE_CHECKING:
-    from quorate.api.client import Client
+from quorate.services.instance import DRAINING, FAILING, PASSING, Instance, instance_of
+from quorate.services.listing import Listing
 
 __all__ = ["AsyncRegistration", "Entry", "Registration"]
 
 RETRY_SECONDS: Final = 0.5
+PAUSE_SECONDS: Final = 0.05
+"""The least time between two writes without a change."""
 
 _log = logging.getLogger("quorate.services")
 
@@ -45,20 +45,20 @@ class _Wish:
 class Entry:
     """What a registration does, as scripts."""
 
-    def __init__(self, client: Any, runner: Runner, instance: Instance, checks: Sequence[Check], ttl: float) -> None:
+    def __init__(
+        self, listing: Listing, runner: Runner, instance: Instance, checks: Sequence[Check], ttl: float
+    ) -> None:
+        listing.check(instance)
         self.ended = False
         self.runner = runner
-        self._client: Client = client
+        self._listing = listing
         self._details = instance  # what methods change
         self._status = (PASSING, "")  # what the background script changes, with the reason
         self._ttl = ttl
-        self._key = f"{prefix_of(instance.service)}{instance}/{os.urandom(8).hex()}"
         self._process = os.getpid()
         self._bell = runner.bell()
         self._is_draining = False
-        self._session: Any = None  # quorate.Session
-        self._is_lost = False
-        self._written = b""
+        self._written: Instance | None = None
         self._wishes: deque[_Wish] = deque()
         self._monitors = [Monitor(check, instance.address, instance.port, runner, self._bell.ring) for check in checks]
         self._job: Any = None
@@ -73,28 +73,29 @@ class Entry:
         """Register, and keep the entry up to date from then on."""
         self._look()
         try:
-            yield from self._write(timeout)
+            yield from self._write(0, timeout)
         except GeneratorExit:
             raise
         except BaseException:  # the entry may have been written, and must not stay
             self.ended = True
-            if self._session is not None:
-                with contextlib.suppress(QuorateError):
-                    yield self._session.close(timeout=RETRY_SECONDS)
+            with contextlib.suppress(QuorateError):
+                yield from self._listing.remove(RETRY_SECONDS)
             raise
         self._job = self.runner.start(self._keep, f"quorate registers {self.instance.service!r} at {self.instance}")
 
     def _keep(self) -> Script[None]:
         while not self.ended:
+            wishes = len(self._wishes)  # counted first, so that the status below includes them
             again_at = self._look()
             try:
-                if self._is_outdated():
-                    yield from self._write(None)
-            except Rejected:
-                self.ended = True  # the client is closed
-                break
+                if wishes or self.instance != self._written or self._listing.due_at() <= time.monotonic():
+                    yield from self._write(wishes, None)
+                again_at = min(again_at, max(self._listing.due_at(), time.monotonic() + PAUSE_SECONDS))
             except QuorateError as error:
-                self._is_lost = self._is_lost or isinstance(error, SessionLost)
+                if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
+                    self.ended = True  # the client is closed
+                    self._listing.abandon()
+                    break
                 _log.warning("cannot register %s now, and try again: %s", self.instance, error)
                 again_at = min(again_at, time.monotonic() + RETRY_SECONDS)
             if not self.ended:
@@ -102,10 +103,6 @@ class Entry:
                 yield self._bell.wait(min(max(again_at - time.monotonic(), 0.0), self._ttl))
         while self._wishes:
             self._wishes.popleft().bell.ring()
-
-    def _is_outdated(self) -> bool:
-        """Whether there is something to write."""
-        return self._is_lost or not self._session.alive or bool(self._wishes) or encoded(self.instance) != self._written
 
     def _look(self) -> float:
         """Run the checks that are due, and set the status. Return when the next one is."""
@@ -117,30 +114,17 @@ class Entry:
             self._status = (status, failing.reason if failing is not None else "")
         return again_at
 
-    def _write(self, timeout: float | None) -> Script[None]:
-        """Write the entry, in a new session if the last one is lost."""
-        if self._session is None or self._is_lost:
-            if self._session is not None:
-                with contextlib.suppress(QuorateError):  # the cluster may have forgotten it, or not yet
-                    yield self._session.close(timeout=RETRY_SECONDS)
-            self._is_lost = False
-            label = f"service {self.instance.service} at {self.instance}"[:200]
-            self._session = yield self._client.session(self._ttl, label=label, timeout=timeout)
-            self._session.on_lost(self._lost)
-        count = len(self._wishes)  # which this value fulfills
-        value = encoded(self.instance)
-        yield self._client.put(self._key, value, session=self._session, timeout=timeout)
-        self._written = value
-        for _ in range(count):
+    def _write(self, wishes: int, timeout: float | None) -> Script[None]:
+        """Write the listing, which fulfills so many wishes."""
+        instance = self.instance
+        yield from self._listing.write(instance, self._bell.ring, timeout)
+        self._written = instance
+        for _ in range(wishes):
             wish = self._wishes.popleft()
             wish.is_written = True
             wish.bell.ring()
         if self.ended:  # while this was on its way
-            yield self._session.close()
-
-    def _lost(self) -> None:
-        self._is_lost = True
-        self._bell.ring()
+            yield from self._listing.remove(None)
 
     def _settle(self, timeout: float | None) -> Script[None]:
         """Wait until others can see what was changed."""
@@ -183,10 +167,12 @@ class Entry:
         """Change what others see."""
         self.check()
         now = self._details
-        self._details = instance_of(
+        details = instance_of(
             now.service, now.address, now.port, now.tags if tags is None else tags,
             now.metadata if metadata is None else metadata, now.weight if weight is None else weight,
         )  # fmt: skip
+        self._listing.check(details)
+        self._details = details
         yield from self._settle(timeout)
 
     def beat(self) -> None:
@@ -195,18 +181,21 @@ class Entry:
             monitor.beat(time.monotonic())
 
     def end(self) -> None:
-        """Write no more."""
+        """Write no more, because the client is being closed."""
+        was_listed = not self.ended and self._process == os.getpid()
         self.ended = True
         self._bell.ring()
+        if was_listed:
+            self._listing.abandon()
 
     def close(self, timeout: float | None) -> Script[None]:
         """Remove the entry. A forked child has none."""
         if self.ended or self._process != os.getpid():
             return
-        self.end()
+        self.ended = True
+        self._bell.ring()
         try:
-            if self._session is not None:
-                yield self._session.close(timeout=timeout)
+            yield from self._listing.remove(timeout)
         except QuorateError as error:
             _log.warning("%s is removed %g s after this process was last heard of: %s", self.instance, self._ttl, error)
 

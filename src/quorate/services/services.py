@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Literal, final
 
 from quorate.client.keys import Key
+from quorate.engine.imports import lazy_import
 from quorate.errors import InvalidArgument, Unreachable
 from quorate.mapping.follower import Changes, Follower, Row
 from quorate.mapping.live import AsyncUpdates, Live, Updates
@@ -15,6 +17,7 @@ from quorate.recipes.opening import opening
 from quorate.services.checks import check_of
 from quorate.services.directory import Directory
 from quorate.services.instance import PASSING, SERVICES, Instance, instance_of, prefix_of
+from quorate.services.listing import KeyListing
 from quorate.services.picking import Picker
 from quorate.services.registration import AsyncRegistration, Entry, Registration
 
@@ -27,6 +30,16 @@ Strategy = Literal["round_robin", "least_outstanding"]
 STRATEGIES: Final = ("round_robin", "least_outstanding")
 
 
+def _catalog_of(client: Any) -> ModuleType | None:
+    """Return `quorate.services.catalog` if the client uses Consul's own catalog. Other clients do not import it."""
+    if not getattr(getattr(client._core.backend, "service", None), "uses_catalog", False):
+        return None
+    with lazy_import():
+        import quorate.services.catalog
+
+    return quorate.services.catalog
+
+
 class _Followed:
     """The instances of one service, or of all, as the cluster has them. Followed while they are picked or watched."""
 
@@ -37,7 +50,10 @@ class _Followed:
         self._directory = Directory(service)
         self._pickers: dict[str | None, Picker | None] = {}
         prefix = SERVICES if service is None else prefix_of(service)
-        self.follower = Follower(client, prefix.encode(), runner, self)
+        if catalog := _catalog_of(client):
+            self.follower = catalog.CatalogFollower(client, service, runner, self)
+        else:
+            self.follower = Follower(client, prefix.encode(), runner, self)
 
     def changed(self, changes: Changes, revision: int) -> None:
         self._directory.take(changes)
@@ -112,14 +128,22 @@ class _Services:
         self, service: str | None, tag: str | None, include_unavailable: bool, timeout: float | None
     ) -> Script[list[Instance]]:
         prefix = SERVICES if service is None else prefix_of(service)
-        rows = yield self._client.range(prefix=prefix, timeout=timeout)
         directory = Directory(service)
-        directory.take({row.key[len(prefix.encode()) :]: Row(row.value, row.mod_revision) for row in rows})
+        if catalog := _catalog_of(self._client):
+            directory.take((yield from catalog.read_rows(self._client, service, timeout)))
+        else:
+            rows = yield self._client.range(prefix=prefix, timeout=timeout)
+            directory.take({row.key[len(prefix.encode()) :]: Row(row.value, row.mod_revision) for row in rows})
         return _selected(directory.all(), tag, include_unavailable=include_unavailable)
 
     def _entry(self, instance: Instance, check: Any, ttl: float, runner: Runner) -> Entry:
         checks = check if isinstance(check, (list, tuple)) else [] if check is None else [check]
-        entry = Entry(self._client, runner, instance, [check_of(each) for each in checks], lease_of(ttl, "ttl"))
+        ttl = lease_of(ttl, "ttl")
+        if catalog := _catalog_of(self._client):
+            listing = catalog.CatalogListing(self._client, runner, ttl)
+        else:
+            listing = KeyListing(self._client, instance, ttl)
+        entry = Entry(listing, runner, instance, [check_of(each) for each in checks], ttl)
         self._entries = [each for each in self._entries if not each.ended]
         self._entries.append(entry)
         return entry
