@@ -104,7 +104,9 @@ def test_status_fails_for_a_member_that_is_cut_off(tmp_path: Path, monkeypatch: 
         [listener] = free_sockets(1)
         members[lost.name] = f"127.0.0.1:{listener.getsockname()[1]}"
         with quorate.Node(lost.name, members=members, listen=listener, durability="memory") as moved:
-            shown = run(f"quorate://{leader.address},{moved.address}", "status", "--timeout", "2", code=1)
+            url = f"quorate://{leader.address},{moved.address}"
+            shown = CliRunner().invoke(main, ["status", "--timeout", "2", "--url", url])
+        assert shown.exit_code == 1
         assert f"{lost.name}: cut off from the leader" in shown.stdout
 
 

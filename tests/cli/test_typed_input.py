@@ -56,3 +56,8 @@ def test_empty_data_directory_is_refused(tmp_path: Path, options: list[str], env
 def test_embedded_node_refuses_an_empty_data_directory() -> None:
     with pytest.raises(quorate.ConfigError, match="data_dir is empty"):
         quorate.Node("a", data_dir="")
+
+
+def test_invisible_character_in_a_file_of_settings_is_shown(tmp_path: Path) -> None:
+    (tmp_path / "quorate.toml").write_text('# pasted\nname =\xa0"a"', encoding="utf-8")
+    assert r"=\xa0" in invoke("serve", "--config", "quorate.toml", cwd=tmp_path).output

@@ -136,6 +136,7 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
 
     Raise ConfigError with the file and the invalid setting.
     """
+    text = ""
     try:
         toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
         text = decoded(path.read_bytes(), str(path))
@@ -143,7 +144,10 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     except ValueError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+        place = re.search(r"at line (\d+)", str(error))
+        content = text.split("\n")[int(place[1]) - 1][:80] if place else ""
+        shown = f": {content!r}" if content else ""  # with escapes for characters that look like spaces
+        raise ConfigError(f"{path} is not valid TOML: {error}{shown}") from None
     for name, value in found.items():
         wanted = {"members": dict, "raft": dict, **known}.get(name)
         if wanted is None:
