@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import hashlib
+import signal
+import sys
 import time
 from pathlib import Path
 from typing import Final
 
 import click
+from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
+from quorate.cli._backup import save_running
+from quorate.cli._client import Seconds, url_option
 from quorate.cli._output import console, print_json
 from quorate.cli._settings import PathOption
 from quorate.cli._words import words
+from quorate.client.urls import parse_url
 from quorate.storage._storage import open_reader
+from quorate.storage.meta import SnapshotMeta
 from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
 
 __all__ = ["snapshot"]
@@ -29,17 +36,39 @@ def snapshot() -> None:
 
 
 @snapshot.command()
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("paths", nargs=-1, metavar="[DIRECTORY] FILE")
+@url_option
+@click.option(
+    "--timeout",
+    type=Seconds(0.0, 86400.0, min_open=True),
+    default=5.0,
+    show_default=True,
+    help="Give up on a member that does not answer for this many seconds.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
-def save(directory: Path, file: Path, as_json: bool) -> None:
-    """Save the data of a stopped node to FILE, and verify the file.
+@click.pass_context
+def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: float, as_json: bool) -> None:
+    """Save a running cluster, or the data DIRECTORY of a stopped node, to a new FILE, and verify the file.
 
-    It holds everything up to the last entry that this node knew to be committed. The directory is not changed.
+    \b
+      quorate snapshot save --url quorate://10.0.0.1:7400 backup
+      quorate snapshot save /var/lib/quorate backup
+
+    The backup of a running cluster has every write that was acknowledged before the command began. It needs the rights
+    of an operator. The backup of a directory has every entry that its node knew to be committed.
     """
     from quorate.cli._offline import fold
 
-    meta, last = save_snapshot(directory, file, fold=fold)
+    has_url = ctx.get_parameter_source("url") is click.core.ParameterSource.COMMANDLINE
+    if len(paths) not in ((1,) if has_url else (1, 2)) or Path(paths[-1]).is_dir():
+        raise click.UsageError("expected --url URL FILE for a running cluster, or DIRECTORY FILE for a stopped node")
+    file = Path(paths[-1])
+    if len(paths) == 1:
+        meta = _save_running(url, file, timeout)
+        last = meta.index
+    else:
+        click.Path(exists=True, file_okay=False).convert(paths[0], None, ctx)
+        meta, last = save_snapshot(paths[0], file, fold=fold)
     if as_json:
         print_json({"file": str(file), "term": meta.term, "index": meta.index, "last": last})
         return
@@ -50,6 +79,24 @@ def save(directory: Path, file: Path, as_json: bool) -> None:
             f"Not saved: entries {meta.index + 1} to {last}, which this node did not know to be committed. Keep "
             "the directory too, or save that of the member with the most complete log."
         )
+
+
+def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
+    """Save a running cluster, with a progress bar on a terminal."""
+    out = console(stderr=True)
+    columns = "saving", BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn()
+    # Exit by an exception, so that the unfinished file is deleted.
+    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        with Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars:
+            task = bars.add_task("saving", total=None)
+
+            def show(done: int, total: int) -> None:
+                bars.update(task, completed=done, total=total)
+
+            return save_running(parse_url(url), file, timeout=timeout, progress=show)
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 @snapshot.command()

@@ -21,6 +21,7 @@ __all__ = [
     "WatchAnswer",
     "acquisition_query",
     "await_request",
+    "backup_query",
     "clients_query",
     "count_query",
     "decode_clients",
@@ -120,6 +121,11 @@ def permit_query(name: bytes, *, limit: int = 100, local: bool = False, min_revi
 def clients_query(limit: int) -> bytes:
     """Ask for the clients that use the largest part of what one client may use, at most ``limit`` of them."""
     return _query(7, False, 0) + struct.pack("<I", limit)
+
+
+def backup_query(offset: int, *, min_revision: int = 0) -> bytes:
+    """Read the next piece of a snapshot of the store. Offset 0 begins one, once the node has ``min_revision``."""
+    return _query(8, True, min_revision) + struct.pack("<Q", offset)
 
 
 def watch_request(

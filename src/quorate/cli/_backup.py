@@ -1,0 +1,152 @@
+"""The backup of a running cluster: choose a member, read its snapshot piece by piece, and write a snapshot file.
+
+The file has the format of an offline backup. `node/backups.pxi` is the other side.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from quorate.client._client import NativeClient
+from quorate.client.urls import Target
+from quorate.engine._engine import Secret
+from quorate.engine.messages import Kind, backup_query, decode_status
+from quorate.engine.secret import secret_of
+from quorate.errors import (
+    AccessDenied,
+    ConnectionLost,
+    Indeterminate,
+    InvalidArgument,
+    NotHappened,
+    Overloaded,
+    Rejected,
+    Unsupported,
+)
+from quorate.node.membership import Membership
+from quorate.storage._storage import sync_directory
+from quorate.storage.directory import DataDirectory
+from quorate.storage.meta import SnapshotMeta
+from quorate.storage.snapshots import Snapshots
+
+__all__ = ["save_running"]
+
+Progress: TypeAlias = Callable[[int, int], object]
+"""Called with the bytes that were received, and an estimate of all."""
+
+LABEL: Final = "quorate snapshot save"
+WORK_SECONDS: Final = 0.01
+PAUSE_SECONDS: Final = 0.01
+"""A backup pauses half of the time, which leaves the node and the network to other clients."""
+HEAD: Final = struct.Struct("<13xQQ")
+"""Index and term at the start of the content (store/snapshot.pxi)."""
+ROW_BYTES_IN_MEMORY_ONLY: Final = 15
+"""A key counts so many bytes more for the size of the store than it takes in a snapshot."""
+
+
+def save_running(target: Target, file: Path, *, timeout: float, progress: Progress) -> SnapshotMeta:
+    """Write one revision of the store to a new file. It has every write that was acknowledged before this call.
+
+    ``timeout`` is for each request. If a member fails, the backup begins again on the next one.
+    """
+    _check_new(file)
+    secret = secret_of(target.secret)
+    cluster, revision, addresses = _sources(target, secret, timeout)
+    failures = []
+    for address in addresses:
+        with (
+            NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
+            tempfile.TemporaryDirectory(prefix=f".{file.name[:50]}.", suffix=".part", dir=file.parent) as folder,
+        ):
+            try:
+                meta, written = _write(_pieces(node, revision, timeout, progress), folder, cluster)
+            except AccessDenied:
+                raise
+            except (NotHappened, Indeterminate, Unsupported) as error:
+                failures.append(f"{address}: {error}")
+                continue
+            _publish(written, file)
+            return meta
+    raise NotHappened(f"no member could send a backup, and {file} was not written:\n" + "\n".join(failures))
+
+
+def _check_new(file: Path) -> None:
+    if os.path.lexists(file):
+        raise InvalidArgument(f"cannot write {file}: the file exists; choose another name")
+    if not file.parent.is_dir():
+        raise InvalidArgument(f"cannot write {file}: {file.parent} is not a directory; create it first")
+
+
+def _sources(target: Target, secret: Secret | None, timeout: float) -> tuple[bytes | None, int, list[str]]:
+    """Return the cluster's id, its current revision, and the addresses to try: followers first, to spare the leader."""
+    with NativeClient(
+        target.addresses, cluster=target.cluster, follow=target.follow, label=LABEL, secret=secret
+    ) as client:
+        revision, _ = client.barrier(timeout).wait()
+        _, answer = client.ask(Kind.MEMBERS, b"", timeout).wait()
+        members = [member for member in Membership.decode(answer or b"").members if member.connected or member.leader]
+        members.sort(key=lambda member: (member.leader, member.lag or 0))
+        known = [member.address for member in members if member.address and target.follow]
+        # Behind mapped ports, only the addresses of the URL can be reached.
+        return client.cluster, revision, list(dict.fromkeys([*known, *client.addresses]))
+
+
+def _pieces(node: NativeClient, revision: int, timeout: float, progress: Progress) -> Iterator[bytes]:
+    """Yield the content of a snapshot of one node."""
+    store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"").get("store", {})
+    estimate = store.get("bytes", 0) - ROW_BYTES_IN_MEMORY_ONLY * store.get("keys", 0)
+    offset = 0
+    resumed_at = time.monotonic()
+    while piece := _piece(node, offset, revision, timeout):
+        yield piece
+        offset += len(piece)
+        progress(offset, max(offset, estimate))
+        if time.monotonic() - resumed_at >= WORK_SECONDS:
+            time.sleep(PAUSE_SECONDS)
+            resumed_at = time.monotonic()
+
+
+def _piece(node: NativeClient, offset: int, revision: int, timeout: float) -> bytes:
+    try:
+        return node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()[1] or b""
+    except InvalidArgument:
+        raise Unsupported("it runs an older version; upgrade it, or stop it and save its directory") from None
+    except Overloaded:
+        raise Overloaded("it is busy with other backups or requests; try again later") from None
+    except AccessDenied:
+        raise
+    except Rejected:
+        raise ConnectionLost("the connection was interrupted during the backup; try again") from None
+
+
+def _write(pieces: Iterator[bytes], folder: str, cluster: bytes | None) -> tuple[SnapshotMeta, str]:
+    """Write a snapshot file into an empty folder, make it durable and read it back. Return its path too."""
+    first = next(pieces, b"")
+    if len(first) < HEAD.size:
+        raise ConnectionLost("invalid answer from the node: the snapshot has no head")
+    index, term = HEAD.unpack_from(first)
+    with DataDirectory(folder, cluster=cluster, node=1) as directory:
+        # A restore names the members anew, so the file needs no configuration.
+        writer = Snapshots(directory).create(term=term, index=index, configuration=b"", configuration_index=0)
+        with closing(writer):
+            writer.write(first)
+            for piece in pieces:
+                writer.write(piece)
+            return writer.meta, str(writer.finish())
+
+
+def _publish(written: str, file: Path) -> None:
+    """Give the verified file its final name, unless another one has taken it meanwhile."""
+    os.chmod(written, 0o600)
+    try:
+        os.link(written, file)
+    except OSError:  # the name is taken, or the file system has no links
+        _check_new(file)
+        os.rename(written, file)
+    sync_directory(str(file.parent))
