@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CLUSTER", "RECORD", "VARIABLE", "Binding", "Record", "check_finished", "find_registration", "open_catalog",
-    "open_store", "other_store", "read_record",
+    "open_store", "other_cluster", "other_store", "read_record",
 ]  # fmt: skip
 
 VARIABLE: Final = "QUORATE_APP_STORE"
@@ -45,9 +45,12 @@ class Record(msgspec.Struct, frozen=True):
 
     version: int = 1
     identity: str = CLUSTER
+    """Empty while the state is being replaced."""
     shown: str = "the cluster"
     cluster: str = ""
-    """The id under which the database knows this cluster. Each import, migration and adoption draws a new one."""
+    """The id under which the database knows this cluster."""
+    generation: int = 0
+    """Grows with each import, migration and adoption."""
     unfinished: str = ""
     """The command that is changing the state, or was interrupted."""
     has_partial_copy: bool = False
@@ -102,7 +105,7 @@ async def open_store(
         record = record or await _register_first(client, app, catalog)
         registration = await find_registration(catalog, app, record)
         if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
-            raise _other_cluster(app, catalog)
+            raise other_cluster(app, catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         if registration.components != declarations or not registration.is_complete:
             await catalog.declare(record.cluster, declarations)
@@ -168,7 +171,8 @@ def other_store(app: str, record: Record, given: str) -> ConfigError:
     )
 
 
-def _other_cluster(app: str, catalog: Catalog) -> ConfigError:
+def other_cluster(app: str, catalog: Catalog) -> ConfigError:
+    """Return the error for a database that another cluster uses."""
     return ConfigError(
         f"the state of the app {app} in {catalog.shown} belongs to another cluster: use another schema, or stop that "
         f"cluster's workers and run `quorate app adopt {app}`"
@@ -195,7 +199,7 @@ async def _record_first(client: Client, app: str, wanted: Record) -> Record:
 async def _register_first(client: Client, app: str, catalog: Catalog) -> Record:
     registration = await catalog.register()
     if registration.cluster and (await read_record(client))[0] is None:
-        raise _other_cluster(app, catalog)
+        raise other_cluster(app, catalog)
     wanted = Record(identity=registration.identity, shown=catalog.shown, cluster=secrets.token_hex(16))
     return await _record_first(client, app, wanted)
 

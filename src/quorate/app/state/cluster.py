@@ -18,9 +18,9 @@ import logging
 import struct
 import time
 from collections import deque
-from collections.abc import AsyncIterator
-from typing import Any, Final, NamedTuple, cast, final
-from urllib.parse import quote, unquote_to_bytes
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final, NamedTuple, cast, final, get_args
+from urllib.parse import quote, unquote, unquote_to_bytes
 
 import msgspec
 
@@ -29,14 +29,15 @@ from quorate.api import op
 from quorate.app.model.context import current
 from quorate.app.model.slots import SlotId, claim_key
 from quorate.app.state.reserve import commit_with_reserve
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Row
 from quorate.client.keys import prefix_end
-from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, NodeFailed, QuorateError, SessionLost
+from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, NodeFailed, QuorateError, Rejected, SessionLost, Unsupported
 from quorate.store import KeyValue
 
-__all__ = ["ClusterStore"]
+__all__ = ["ClusterRows", "ClusterStore"]
 
 PAGE_ROWS: Final = 1000
+PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The most transactions in flight. Further commits wait, and share the next one."""
 GROUP_BYTES_MAX: Final = 128 * 1024
@@ -208,6 +209,70 @@ class ClusterStore:
         if not committed:
             raise Moved("the slot has another owner, or the key has another version")
         return committed.revision
+
+
+@final
+class ClusterRows:
+    """The same rows as a :class:`BulkStore`. It writes only while the conditions in ``fence`` hold.
+
+    ``daemons`` are the components whose slots are names, even if they look like numbers.
+    """
+
+    def __init__(self, client: Client, daemons: set[str], *fence: op.Condition) -> None:
+        self._client = client
+        self._daemons = daemons
+        self._fence = fence
+
+    async def dump(self) -> AsyncIterator[list[Row]]:
+        """See :class:`BulkStore`."""
+        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/"):
+            start, limit = prefix, 16
+            while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
+                yield [self._decode(row) for row in rows]
+                start = rows[-1].key + b"\0"
+                limit = min(PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.key) + len(row.value) for row in rows))
+
+    def _decode(self, row: KeyValue) -> Row:
+        try:
+            folder, name, rest = row.key.split(b"/", 2)
+            component = name.decode()
+            if folder == b"state":
+                return Row(component, rest, "head", None, b"", row.value)
+            if folder == b"entries":
+                key, kind, name = rest.split(b"/", 2)
+                if kind.decode() not in get_args(Kind):
+                    raise ValueError(f"unknown kind {kind!r}")
+                return Row(component, unquote_to_bytes(key), cast(Kind, kind.decode()), None, name, row.value)
+            due, text = _decode_due(row), unquote(rest.partition(b"/")[0].decode())
+            slot = int(text) if text.isdecimal() and component not in self._daemons else text
+            value = _decode_entry(due.kind, due.name, row.value).value
+            return Row(component, due.key, due.kind, slot, due.name, value, due.due)
+        except (ValueError, struct.error) as error:
+            raise Unsupported(f"cannot read the row {row.key!r}: {error}; upgrade Quorate, or delete the row") from None
+
+    async def restore(self, rows: Sequence[Row]) -> None:
+        """See :class:`BulkStore`."""
+        writes: list[op.Operation[Any]] = []
+        size, operations_max = 0, self._client.capabilities.transaction_operations - len(self._fence)
+        for row in rows:
+            address, value = Address(row.component, row.slot or 0, row.key), row.value
+            if row.kind == "head":
+                key = _head_row(address)
+            else:
+                key = _entry_row(address, row.kind, row.name)
+                value = None if value is None else _encode_entry(Entry(row.kind, row.name, value, row.due))
+            length = len(key) + len(value or b"")
+            if writes and (len(writes) >= operations_max or size + length > GROUP_BYTES_MAX):
+                await self._write(writes)
+                writes, size = [], 0
+            writes.append(op.delete(key) if value is None else op.put(key, value))
+            size += length
+        if writes:
+            await self._write(writes)
+
+    async def _write(self, writes: list[op.Operation[Any]]) -> None:
+        if not await self._client.transaction().when(*self._fence).then(*writes).commit():
+            raise Rejected("another command has started to change the state of the app: let that one finish")
 
 
 def _head_row(address: Address) -> bytes:

@@ -138,4 +138,7 @@ class BulkStore(Protocol):
         """Yield all rows in pages of bounded size, in any order. The caller may change rows that it has received."""
 
     async def restore(self, rows: Sequence[Row]) -> None:
-        """Write rows regardless of epochs and versions, and delete those whose value is None. This is not atomic."""
+        """Write rows regardless of epochs and versions, and delete those whose value is None.
+
+        No row occurs twice. After an error, the first rows may have been changed.
+        """

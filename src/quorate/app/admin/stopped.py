@@ -1,0 +1,106 @@
+"""What the cluster knows about a stopped app, and the steps that keep workers out while its state changes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.model.slots import Declaration
+from quorate.app.placement.table import COMPONENTS, PLANS, SECRET, WORKERS, Table, component_key, encode_declaration
+from quorate.app.state.binding import RECORD, Record, read_record
+from quorate.app.state.cluster import ClusterRows
+from quorate.app.state.reserve import commit_with_reserve
+from quorate.errors import Rejected
+
+__all__ = ["StoppedApp"]
+
+
+class StoppedApp:
+    """An app without workers. Each write compares its record, so a later command shuts out an earlier one."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self.name = name
+        self.components: dict[str, Declaration] = {}
+        self.record = Record(identity="")
+        self._client = client.namespace(f".quorate/app/{name}/")
+        self._revision = 0
+
+    @classmethod
+    async def read(cls, client: Client, name: str) -> StoppedApp:
+        """Read an app, which need not exist yet. Raises Rejected if it has workers."""
+        app, table = cls(client, name), Table()
+        await app.check_stopped()
+        for row in await app._client.range(prefix=COMPONENTS):
+            table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
+        app.components = table.declarations
+        record, app._revision = await read_record(app._client)
+        app.record = record or (Record() if app.components else app.record)
+        return app
+
+    async def check_stopped(self) -> None:
+        """Raise Rejected if the app has workers."""
+        workers = [row.key.decode().removeprefix(WORKERS) for row in await self._client.range(prefix=WORKERS, limit=10)]
+        if workers:
+            raise Rejected(f"the app {self.name} is running: stop its workers first ({', '.join(workers)})")
+
+    async def is_same(self, other: StoppedApp) -> bool:
+        """Return whether both are one app in one cluster, or in a cluster and its restored snapshot."""
+        ours, theirs = await self._client.get(SECRET), await other._client.get(SECRET)
+        return ours is not None and theirs is not None and ours.value == theirs.value
+
+    def rows(self) -> ClusterRows:
+        """Return the state in the cluster, which can be written until the record changes."""
+        daemons = {name for name, declaration in self.components.items() if declaration.kind.startswith("daemon")}
+        return ClusterRows(self._client, daemons, op.mod_revision(RECORD) == self._revision)
+
+    async def begin(self, command: str, components: Mapping[str, Declaration], **changes: Any) -> None:
+        """Keep workers from starting until :meth:`finish`, and then make changes to the record."""
+        before = self.record
+        await self._write_record(replace(before, unfinished=command, generation=before.generation + 1))
+        await self._declare({**components, **self.components})  # workers of Quorate 0.1 read only these
+        try:
+            await self.check_stopped()  # see Binding.check()
+        except Rejected:
+            if before.identity:
+                await self._write_record(before)
+            raise
+        await self.update(**changes)
+
+    async def update(self, **changes: Any) -> None:
+        """Change fields of the record."""
+        await self._write_record(replace(self.record, **changes))
+
+    async def redeclare(self, components: Mapping[str, Declaration]) -> None:
+        """Replace the declarations, and delete the plans that were made for them."""
+        former = self.components
+        await self._declare(components)
+        for name in former:
+            await self._write(op.delete(PLANS + name), *([] if name in components else [op.delete(component_key(name))]))
+
+    async def finish(self, **changes: Any) -> None:
+        """Make last changes to the record, and let workers start."""
+        await commit_with_reserve(self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32))))
+        await self.update(unfinished="", checksum="", **changes)
+
+    async def _declare(self, components: Mapping[str, Declaration]) -> None:
+        for name, declaration in components.items():
+            await self._write(op.put(component_key(name), encode_declaration(declaration, is_marked=True)))
+        self.components = dict(components)
+
+    async def _write_record(self, record: Record) -> None:
+        if record != self.record:
+            self._revision = await self._write(op.put(RECORD, msgspec.json.encode(record)))
+            self.record = record
+
+    async def _write(self, *operations: op.Operation[Any]) -> int:
+        transaction = self._client.transaction().when(op.mod_revision(RECORD) == self._revision).then(*operations)
+        committed = await commit_with_reserve(transaction)
+        if not committed:
+            raise Rejected(f"another process has changed the store of the app {self.name}: check it, and try again")
+        return committed.revision

@@ -1,0 +1,280 @@
+"""Export, import and migrate the state of a stopped app, and hand a database to a new cluster.
+
+A copy reads its source once for a checksum, keeps workers out of the target, writes it, reads it back, and only then
+lets workers in. An interrupted copy is marked as such in the target, so a repetition may delete it and start over.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
+
+from msgspec.structs import replace
+
+from quorate.app.admin.archive import Archive, Checksum, replacing, write_archive
+from quorate.app.admin.stopped import StoppedApp
+from quorate.app.model.slots import SLOTS_MAX, Declaration, slot_of
+from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
+from quorate.app.state.store import BulkStore, Row
+from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
+
+if TYPE_CHECKING:
+    from quorate.app.state.postgres.catalog import Catalog
+
+__all__ = ["Place", "Progress", "Transfer"]
+
+Components: TypeAlias = dict[str, Declaration]
+Progress: TypeAlias = Callable[[str, int, int | None], None]
+"""Receives the name of a step, the rows that it has handled, and their total if it is known."""
+
+
+@dataclass(frozen=True)
+class Place:
+    """An app in a cluster, and a store: the database of ``catalog``, or without one that cluster."""
+
+    app: StoppedApp
+    catalog: Catalog | None
+
+    @property
+    def shown(self) -> str:
+        """The store, for messages."""
+        return Record().shown if self.catalog is None else self.catalog.shown
+
+    async def identity(self) -> str | None:
+        """Return the identity of the store, or None for a database that does not know the app."""
+        if self.catalog is None:
+            return CLUSTER
+        registration = await self.catalog.find()
+        return None if registration is None else registration.identity
+
+    async def open_state(self) -> BulkStore:
+        """Return the current state of the app. Raises ConfigError if it is in another store."""
+        name, record = self.app.name, self.app.record
+        if not record.identity:
+            check_finished(name, record)
+            raise InvalidArgument(f"app {name!r} has never run in this cluster; `quorate app status` lists the apps")
+        if record.identity.startswith("custom "):
+            raise Unsupported(f"the app {name} keeps its state in {record.shown}, which this command cannot open")
+        if self.catalog is None:
+            if record.identity != CLUSTER:
+                raise other_store(name, record, self.shown)
+            return self.app.rows()
+        registration = await find_registration(self.catalog, name, record)
+        if registration.cluster not in ("", record.cluster):
+            raise other_cluster(name, self.catalog)
+        return self.catalog.open_store(registration, registration.cluster)
+
+
+@dataclass
+class Transfer:
+    """The commands with their options. Those that handle rows return their number."""
+
+    progress: Progress = lambda step, rows, total: None
+    slots: Mapping[str, int] = field(default_factory=dict)
+    """New numbers of slots, by component."""
+    may_replace: bool = False
+    """Whether the target's own state may be deleted."""
+    _total: int | None = field(default=None, init=False)
+
+    async def export(self, source: Place, path: Path) -> int:
+        """Write the state of an app to a file, which appears when it is complete."""
+        if not path.parent.is_dir() or (path.exists() and not path.is_file()):
+            raise InvalidArgument(f"cannot export to {path}: expected a regular file in an existing directory")
+        if path.exists() and not self.may_replace:
+            raise Rejected(f"{path} exists: choose another name, or add --replace")
+        check_finished(source.app.name, source.app.record)
+        store = await source.open_state()
+        expected = await self._measure(store)
+        with replacing(path.resolve()) as temporary:
+            await write_archive(temporary, source.app.name, source.app.components, self._pages("copying", store))
+            await self._verify(Archive(temporary), str(expected), {})
+            await source.app.check_stopped()
+        return expected.rows
+
+    async def import_(self, path: Path, target: Place) -> int:
+        """Make an exported file the state of an app."""
+        if not path.is_file():
+            raise InvalidArgument(f"cannot import {path}: expected a regular file, because it is read twice")
+        archive = Archive(path)
+        return await self._copy(archive, self._resized(archive.components), target, None)
+
+    async def migrate(self, source: Place, target: Place) -> int:
+        """Copy the state of an app to another store or cluster, or change its numbers of slots."""
+        app = source.app
+        is_same_store = await target.identity() == app.record.identity
+        if target.app is app and is_same_store:
+            return await self._change_slots(target)
+        if target.app is not app or app.record.checksum:
+            check_finished(app.name, app.record)
+        store = await source.open_state()
+        if target.app is not app and await app.is_same(target.app):
+            raise InvalidArgument("--to-url leads to the same cluster, or to a restored snapshot of it: omit --to-url")
+        if is_same_store and target.catalog is not None:
+            raise InvalidArgument(
+                f"the state is in {target.shown} already: copy it to another store with --to-store, or hand it to the "
+                "new cluster with `quorate app adopt`"
+            )
+        return await self._copy(store, self._resized(app.components), target, app)
+
+    async def adopt(self, target: Place) -> None:
+        """Hand the state in a database to the target's cluster, and shut out the workers of the former one."""
+        app, catalog = target.app, target.catalog
+        if catalog is None:
+            raise InvalidArgument("no database to adopt: pass its URL with --store")
+        registration = await catalog.find()
+        if registration is None:
+            raise ConfigError(f"{target.shown} has no state of an app {app.name!r}: check the name and the schema")
+        if not registration.is_complete:
+            raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
+        self._check_unbound(app, registration.identity)
+        cluster = secrets.token_hex(16)
+        await app.begin("adopt", registration.components, identity="")
+        await app.redeclare(registration.components)
+        await catalog.assign(registration, cluster, is_complete=True)
+        await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
+
+    # Copying
+
+    async def _copy(
+        self, source: BulkStore | Archive, components: Components, target: Place, origin: StoppedApp | None
+    ) -> int:
+        app, catalog = target.app, target.catalog
+        if origin is not app:
+            self._check_unbound(app, await target.identity())
+        expected = await self._measure(source)
+        if not self.may_replace and await self._is_occupied(target):
+            if not await self._is_copied(target, components, expected):
+                raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
+            if catalog is not None:
+                await catalog.declare(app.record.cluster, components)  # the last step may have been interrupted
+            return expected.rows
+
+        registration = None if catalog is None else await catalog.register()
+        await app.begin(
+            "import" if origin is None else "migrate",
+            components,
+            identity=app.record.identity if origin is app else "",
+            has_partial_copy=app.record.has_partial_copy or catalog is None,
+        )
+        if origin is not app:
+            await app.redeclare(components)
+        cluster = secrets.token_hex(16)
+        store: BulkStore = app.rows()
+        if catalog is not None and registration is not None:
+            await catalog.assign(registration, cluster, is_complete=False)
+            store = catalog.open_store(registration, cluster)
+        async for rows in self._pages("clearing", store, has_total=False):
+            await store.restore([replace(row, value=None) for row in rows])
+        async for rows in self._pages("copying", source):
+            await store.restore([_placed(row, components) for row in rows])
+        await self._verify(store, str(expected), components)
+        if origin is app:  # last, so that giving up leaves the former numbers of slots
+            await app.redeclare(components)
+        elif origin is not None:
+            await origin.check_stopped()
+        if catalog is None or registration is None:
+            await app.finish(identity=CLUSTER, shown=target.shown, cluster="", has_partial_copy=False)
+        else:
+            await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
+            await catalog.declare(cluster, components)
+        return expected.rows
+
+    def _check_unbound(self, app: StoppedApp, identity: str | None) -> None:
+        if app.record.identity not in ("", identity) and not self.may_replace:
+            raise Rejected(
+                f"the app {app.name} has run here with its state in {app.record.shown}: add --replace to abandon that"
+            )
+
+    async def _is_occupied(self, target: Place) -> bool:
+        """Return whether the target is in use, and not just empty or left by an interrupted copy."""
+        record = target.app.record
+        store: BulkStore = target.app.rows()
+        if target.catalog is not None:
+            registration = await target.catalog.find()
+            if registration is None or not registration.cluster:
+                return False
+            if registration.cluster != record.cluster:
+                return registration.is_complete
+            store = target.catalog.open_store(registration, registration.cluster)
+        elif record.has_partial_copy:
+            return False
+        return await anext(store.dump(), None) is not None
+
+    async def _is_copied(self, target: Place, components: Components, expected: Checksum) -> bool:
+        """Return whether the same command has succeeded before."""
+        app = target.app
+        if app.record.unfinished or app.components != components or app.record.identity != await target.identity():
+            return False
+        return str(await self._checksum("verifying", await target.open_state(), components)) == str(expected)
+
+    async def _change_slots(self, place: Place) -> int:
+        """Move timed entries to their new slots inside the store. This also gives up an interrupted migration."""
+        app, catalog = place.app, place.catalog
+        components = self._resized(app.components)
+        store = await place.open_state()
+        if components == app.components and not app.record.unfinished:
+            rows = (await self._checksum("verifying", store, components)).rows
+        else:
+            await app.begin("migrate", components)
+            await app.update(checksum=app.record.checksum or str(await self._measure(store)))
+            store = await place.open_state()
+            async for page in self._pages("moving", store, has_total=False):
+                moves = {row: placed for row in page if (placed := _placed(row, components)) != row}
+                await store.restore([*set(moves.values()), *(replace(row, value=None) for row in moves)])
+            rows = await self._verify(store, app.record.checksum, components)
+            await app.redeclare(components)
+        if catalog is not None:
+            await catalog.declare(app.record.cluster, components)
+        await app.finish()
+        return rows
+
+    def _resized(self, components: Components) -> Components:
+        sharded = sorted(name for name in components if components[name].kind == "sharded" and name != "jobs")
+        for name, count in self.slots.items():
+            if name not in sharded:
+                raise InvalidArgument(f"there is no sharded component {name!r}; there are: {', '.join(sharded) or 'none'}")
+            if not 1 <= count <= SLOTS_MAX:
+                raise InvalidArgument(f"invalid number of slots {count} for {name}: expected 1 to {SLOTS_MAX}")
+        return components | {name: replace(components[name], slots=count) for name, count in self.slots.items()}
+
+    # Reading
+
+    async def _pages(
+        self, step: str, source: BulkStore | Archive, *, has_total: bool = True
+    ) -> AsyncIterator[list[Row]]:
+        count = 0
+        async for rows in source.dump():
+            yield rows
+            count += len(rows)
+            self.progress(step, count, self._total if has_total else None)
+
+    async def _checksum(self, step: str, source: BulkStore | Archive, components: Components) -> Checksum:
+        """Return the checksum of the rows that are in their right slots, the only ones that a worker would find."""
+        checksum = Checksum()
+        async for rows in self._pages(step, source):
+            checksum.add(row for row in rows if _placed(row, components).slot == row.slot)
+        return checksum
+
+    async def _measure(self, source: BulkStore | Archive) -> Checksum:
+        checksum = await self._checksum("reading", source, {})
+        self._total = checksum.rows
+        return checksum
+
+    async def _verify(self, copy: BulkStore | Archive, expected: str, components: Components) -> int:
+        checksum = await self._checksum("verifying", copy, components)
+        if str(checksum) != expected:
+            raise Rejected(
+                f"the result has the checksum {checksum}, but the source had {expected}: make sure that nothing else "
+                "writes to either, and repeat the command"
+            )
+        return checksum.rows
+
+
+def _placed(row: Row, components: Components) -> Row:
+    """Return a row in the slot that these declarations give it."""
+    if not isinstance(row.slot, int) or row.component not in components:
+        return row
+    return replace(row, slot=slot_of(row.key, components[row.component].slots))
