@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from app.conftest import address, url
+from app.conftest import address, start_workers, url
 from quorate.errors import Unsupported
 from quorate.testing import PgBouncer, PostgresServer, ProcessCluster
 
-__all__ = ["address", "url"]
+__all__ = ["address", "start_workers", "url"]
 
 
 def installed(kind, *arguments):

@@ -1,0 +1,90 @@
+"""What the store in PostgreSQL does beyond the conformance suite."""
+
+import asyncio
+
+import pytest
+
+from postgres.ledger import eventually
+from postgres.test_conformance import bare_store
+from quorate.app.state.store import Address, Commit, Entry, Row
+from quorate.errors import Moved
+
+pytestmark = pytest.mark.slow
+ANNA = Address("Cart", 1, b"anna")
+
+
+def test_commits_that_arrive_together_share_a_transaction(postgres):
+    async def main():
+        async with bare_store(postgres.store_url("grouped")) as store:
+            await store.take(("Cart", 1), 1)
+            await asyncio.gather(*(store.commit(Commit(Address("Cart", 1, b"%d" % n), 1, 0, b"x")) for n in range(300)))
+
+    asyncio.run(main())
+    assert postgres.sql("SELECT count(*), count(DISTINCT xmin::text) FROM grouped.quorate_heads") == "300|1"
+
+
+def test_tombstone_refuses_a_late_commit_and_is_swept(postgres):
+    async def main():
+        async with bare_store(postgres.store_url("tombstones")) as store:
+            await store.take(("Cart", 1), 1)
+            first = Commit(ANNA, 1, 0, b"first")
+            deleted = await store.commit(Commit(ANNA, 1, await store.commit(first), b""))
+            with pytest.raises(Moved):
+                await store.commit(first)
+            postgres.sql("UPDATE tombstones.quorate_heads SET deleted_at = deleted_at - interval '2 hours'")
+            await store.commit(Commit(Address("Cart", 1, b"ben"), 1, 0, b"head"))
+            assert postgres.sql("SELECT encode(key, 'escape') FROM tombstones.quorate_heads") == "ben"
+            assert await store.commit(Commit(ANNA, 1, deleted, b"again")) > deleted
+
+    asyncio.run(main())
+
+
+def test_takeover_waits_for_a_commit_that_has_passed_the_fence(postgres):
+    import asyncpg
+
+    async def main():
+        async with bare_store(postgres.store_url("fence")) as store:
+            await store.take(("Cart", 1), 1)
+            version = await store.commit(Commit(ANNA, 1, 0, b"first"))
+            other = await asyncpg.connect(postgres.url)
+            waiters = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+            await other.execute("BEGIN; SELECT FROM fence.quorate_heads FOR UPDATE")
+            writing = store.commit(Commit(ANNA, 1, version, b"last"))
+            await eventually(lambda: other.fetchval(waiters), 1)
+            taking = asyncio.create_task(store.take(("Cart", 1), 2))
+            await eventually(lambda: other.fetchval(waiters), 2)
+            await other.close()
+            await taking
+            assert await store.load(ANNA) == (await writing, b"last")
+
+    asyncio.run(main())
+
+
+def test_plans_made_for_empty_tables_read_few_rows_of_large_ones(postgres):
+    async def use(store):
+        await store.take(("Cart", 1), 1)
+        for head in (b"one", b"two", None, b""):
+            version, _ = await store.load(ANNA)
+            await store.commit(Commit(ANNA, 1, version, head, [Entry("message", b"a", head, 1.0)]))
+        await store.get(ANNA, "message", b"a")
+        await store.scan(ANNA, "message", b"", b"z", 5)
+        await store.keys("Cart", b"", 5)
+        assert [entry async for entry in store.due(("Cart", 1), 2.0)]
+
+    async def main():
+        async with bare_store(postgres.store_url("plans") + "&connections=1&timeout=60&application_name=plans") as store:
+            postgres.sql("VACUUM ANALYZE plans.quorate_heads, plans.quorate_entries")
+            await use(store)
+            names = [b"%d" % number for number in range(5000)]
+            await store.restore([Row("Cart", name, "head", None, b"", b"x") for name in names])
+            await store.restore([Row("Cart", b"anna", "message", 1, name, b"x", 9.0) for name in names])
+            await use(store)
+        sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'plans'"
+        await eventually(lambda: asyncio.to_thread(postgres.sql, sessions), "0")
+        await eventually(lambda: asyncio.to_thread(total, "n_tup_ins / 5000"), 2)  # reported when the session ends
+
+    def total(column):
+        return int(postgres.sql(f"SELECT sum({column}) FROM pg_stat_user_tables WHERE schemaname = 'plans'"))
+
+    asyncio.run(main())
+    assert total("seq_tup_read + idx_tup_fetch") < 1000
