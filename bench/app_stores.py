@@ -110,7 +110,9 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
             return total
 
     async with contextlib.AsyncExitStack() as stack:
-        pool = await stack.enter_async_context(asyncpg.create_pool(postgres.url, min_size=CONNECTIONS, max_size=CONNECTIONS))
+        pool = await stack.enter_async_context(
+            asyncpg.create_pool(postgres.url, min_size=CONNECTIONS, max_size=CONNECTIONS)
+        )
         for _ in range(CONNECTIONS):
             connection = await asyncpg.connect(postgres.url)
             stack.push_async_callback(connection.close)
@@ -129,7 +131,9 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
         }
         for call in calls.values():
             await saturate(call, seconds, [])
-        servers = postgres.sql("SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type !~ 'vacuum'")
+        servers = postgres.sql(
+            "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type !~ 'vacuum'"
+        )
         samples = Samples()
         for _ in range(rounds):
             for name, call in calls.items():
@@ -149,7 +153,10 @@ async def fill(url: str, store: str, keys: int) -> None:
             for start in range(0, keys, 10_000):
                 page = [b"%d" % number for number in range(start, min(start + 10_000, keys))]
                 rows = [Row("Counter", key, "head", None, b"", head) for key in page]
-                rows += [Row("Counter", key, "reminder", slot_of(key, SLOTS), b"due", b"", tomorrow + int(key)) for key in page[::5]]
+                rows += [
+                    Row("Counter", key, "reminder", slot_of(key, SLOTS), b"due", b"", tomorrow + int(key))
+                    for key in page[::5]
+                ]
                 await state.restore(rows)
 
 
@@ -188,7 +195,10 @@ def measure_growth(postgres: PostgresServer, rounds: int, keys: int) -> Figures:
 def show(name: str, figures: Figures) -> str:
     """Return a table with the ratio of each figure to the first row."""
     first = next(iter(figures.values()))
-    rows = [[row, *(f"{cells[key]:,.0f} ({cells[key] / first[key]:.2f}×)" for key in first)] for row, cells in figures.items()]
+    rows = [
+        [row, *(f"{cells[key]:,.0f} ({cells[key] / first[key]:.2f}×)" for key in first)]
+        for row, cells in figures.items()
+    ]
     return table([name, *first], rows)
 
 

@@ -11,7 +11,14 @@ from postgres import ledger
 from postgres.ledger import KEYS, PATIENCE, deposit, eventually, make_app
 from postgres.proxy import Proxy
 from quorate.errors import (
-    AccessDenied, ConfigError, Indeterminate, LimitExceeded, QuorateError, RequestTimeout, Unreachable, Unsupported,
+    AccessDenied,
+    ConfigError,
+    Indeterminate,
+    LimitExceeded,
+    QuorateError,
+    RequestTimeout,
+    Unreachable,
+    Unsupported,
 )
 
 pytestmark = pytest.mark.slow
@@ -48,7 +55,8 @@ def fault(postgres, schema, name):
         "paused": (postgres.pause, postgres.resume),
         "standby": (lambda: (signal.touch(), postgres.restart()), lambda: postgres.sql("SELECT pg_promote()")),
         "read-only": (
-            statements(f"{role} SET default_transaction_read_only = on")[0], lambda: postgres.sql(f"{role} RESET ALL"),
+            statements(f"{role} SET default_transaction_read_only = on")[0],
+            lambda: postgres.sql(f"{role} RESET ALL"),
         ),
         "password": statements(f"{role} PASSWORD 'other'", f"{role} PASSWORD '{postgres.password}'"),
         "later version": statements(*(f"UPDATE {schema}.quorate_version SET version = {n}" for n in (2, 1))),
@@ -107,8 +115,13 @@ def test_failure_is_reported_and_heals(postgres, url, store, schema, name, kind,
 
 @pytest.mark.parametrize(
     ("name", "kind"),
-    [("stopped", Unreachable), ("paused", Unreachable), ("password", AccessDenied), ("later version", Unsupported),
-     ("no tables", ConfigError)],
+    [
+        ("stopped", Unreachable),
+        ("paused", Unreachable),
+        ("password", AccessDenied),
+        ("later version", Unsupported),
+        ("no tables", ConfigError),
+    ],
 )
 def test_worker_does_not_start_without_its_state(postgres, url, store, schema, name, kind):
     begin, end = fault(postgres, schema, name)

@@ -72,7 +72,9 @@ def test_plans_made_for_empty_tables_read_few_rows_of_large_ones(postgres):
         assert [entry async for entry in store.due(("Cart", 1), 2.0)]
 
     async def main():
-        async with bare_store(postgres.store_url("plans") + "&connections=1&timeout=60&application_name=plans") as store:
+        async with bare_store(
+            postgres.store_url("plans") + "&connections=1&timeout=60&application_name=plans"
+        ) as store:
             postgres.sql("VACUUM ANALYZE plans.quorate_heads, plans.quorate_entries")
             await use(store)
             names = [b"%d" % number for number in range(5000)]

@@ -69,7 +69,9 @@ class TestTransfer(shared.TestTransfer):
         store, alias = postgres.store_url("itself"), pgbouncer.store_url("itself")
         deposit(url, store)
         run("migrate", "--store", store, "--to-store", alias, "--replace")
-        assert "adopt" in run("migrate", "--store", store, f"--to-url={url}-new", "--to-store", alias, "--replace", code=2)
+        assert "adopt" in run(
+            "migrate", "--store", store, f"--to-url={url}-new", "--to-store", alias, "--replace", code=2
+        )
         assert deposit(url, store) == 2
 
     def test_read_only_database_can_be_exported(self, run, url, new_store):

@@ -37,7 +37,7 @@ from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import FORMAT, Worker
+from quorate.app.placement.table import FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.binding import open_store
 from quorate.app.state.cluster import ClusterStore
@@ -53,7 +53,6 @@ __all__ = ["Running", "Target"]
 
 Target = str | aio.Client | aio.Node | threaded.Node | None
 
-SECRET: Final = "secret"
 THREADS: Final = 32
 TTL_SECONDS: Final = 5.0
 """After which a silent worker loses its slots, unless the service behind the client keeps sessions for longer."""

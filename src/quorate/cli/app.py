@@ -24,6 +24,7 @@ from quorate.cli._logs import begin
 from quorate.cli._output import aligned, console, fitted, print_json, utc_time, visible
 from quorate.cli._parent_watch import die_with_parent
 from quorate.cli._up_home import DIRECTORY, Home, running_url
+from quorate.cli.app_transfer import TRANSFER_COMMANDS
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -36,7 +37,7 @@ __all__ = ["app"]
 APPS: Final = ".quorate/app/"
 
 
-@click.group()
+@click.group(commands=dict(TRANSFER_COMMANDS))
 def app() -> None:
     """Run the workers of an app, and manage them.
 
@@ -373,8 +374,8 @@ async def _changed(name: str, url: str | None, timeout: float, change: Any) -> N
 @asynccontextmanager
 async def _table(client: aio.Client, name: str) -> AsyncIterator[tuple[aio.Client, Table]]:
     """The part of the cluster that belongs to an app, and its table. Raises InvalidArgument if there is no such app."""
+    from quorate.app.placement.table import SECRET
     from quorate.app.placement.watcher import TableWatcher
-    from quorate.app.running import SECRET
 
     space = client.namespace(f"{APPS}{name}/")
     if await space.get(SECRET) is None:  # a grant may allow to see this app alone

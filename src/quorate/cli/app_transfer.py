@@ -20,7 +20,7 @@ from quorate.errors import InvalidArgument
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
     from quorate.app.admin.transfer import Place, Progress, Transfer
 
-__all__ = ["COMMANDS"]
+__all__ = ["TRANSFER_COMMANDS"]
 
 REPORT_SECONDS: Final = 5.0
 """The time between lines of progress in a pipe."""
@@ -139,7 +139,7 @@ def adopt(name: str, store: str, replace: bool, url: str | None, timeout: float,
         click.echo(f"the state of {name} now belongs to this cluster")
 
 
-COMMANDS: Final = {"export": export, "import": import_, "migrate": migrate, "adopt": adopt}
+TRANSFER_COMMANDS: Final = {"export": export, "import": import_, "migrate": migrate, "adopt": adopt}
 
 
 @asynccontextmanager

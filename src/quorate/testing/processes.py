@@ -179,6 +179,13 @@ class ProcessCluster:
         """Return the status of a node. Raises NodeFailed if it does not run."""
         return self._node(name).ask("status", timeout)
 
+    def pid(self, name: str) -> int:
+        """Return the process id of a node. Raises NodeFailed if the node is not running."""
+        process = self._node(name).child.process
+        if process is None:
+            raise NodeFailed(f"node {name} is not running")
+        return process.pid
+
     def leader(self, timeout: float = 10.0) -> str:
         """Return the name of the leader when the running nodes agree on one. Raises NoQuorum otherwise."""
         deadline = time.monotonic() + timeout

@@ -81,11 +81,15 @@ class StoppedApp:
         former = self.components
         await self._declare(components)
         for name in former:
-            await self._write(op.delete(PLANS + name), *([] if name in components else [op.delete(component_key(name))]))
+            await self._write(
+                op.delete(PLANS + name), *([] if name in components else [op.delete(component_key(name))])
+            )
 
     async def finish(self, **changes: Any) -> None:
         """Make last changes to the record, and let workers start."""
-        await commit_with_reserve(self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32))))
+        await commit_with_reserve(
+            self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32)))
+        )
         await self.update(unfinished="", checksum="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:

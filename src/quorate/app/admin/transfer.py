@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, replacing, write_archive
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.model.slots import SLOTS_MAX, Declaration, slot_of
+from quorate.app.model.slots import Declaration, slot_of
 from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
 from quorate.app.state.store import BulkStore, Row
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
+from quorate.limits import SLOTS_MAX
 
 if TYPE_CHECKING:
     from quorate.app.state.postgres.catalog import Catalog
@@ -235,7 +236,9 @@ class Transfer:
         sharded = sorted(name for name in components if components[name].kind == "sharded" and name != "jobs")
         for name, count in self.slots.items():
             if name not in sharded:
-                raise InvalidArgument(f"there is no sharded component {name!r}; there are: {', '.join(sharded) or 'none'}")
+                raise InvalidArgument(
+                    f"there is no sharded component {name!r}; there are: {', '.join(sharded) or 'none'}"
+                )
             if not 1 <= count <= SLOTS_MAX:
                 raise InvalidArgument(f"invalid number of slots {count} for {name}: expected 1 to {SLOTS_MAX}")
         return components | {name: replace(components[name], slots=count) for name, count in self.slots.items()}

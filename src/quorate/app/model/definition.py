@@ -18,9 +18,8 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method, get_mark
-from quorate.app.model.slots import Declaration, Offer, Slot
+from quorate.app.model.slots import Declaration, Offer, Slot, slot_of
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.ring import hash64
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
@@ -171,8 +170,8 @@ class Definition:
         return data if self.key_type is bytes else msgspec.json.decode(data, type=self.key_type)
 
     def slot_of(self, key: bytes) -> int:
-        """Return the slot of a key, which never changes."""
-        return (hash64(key) >> 32) * self.declaration.slots >> 32
+        """Return the slot of a key."""
+        return slot_of(key, self.declaration.slots)
 
     def reference(
         self, key: Any, timeout: Duration, node: str = "", worker: str = "", idempotency_key: str | None = None

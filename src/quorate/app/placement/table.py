@@ -28,6 +28,9 @@ FORMAT: Final = 2
 MARKER: Final = ", for Quorate 0.2 and later"
 """Ends the stored kind of a component that older workers must not host; see formats.py."""
 
+SECRET: Final = "secret"
+"""The row with which the processes of an app authenticate each other. It is not a part of the table."""
+
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"

@@ -31,7 +31,17 @@ from quorate.app.model.slots import SlotId, claim_key
 from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Row
 from quorate.client.keys import prefix_end
-from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, NodeFailed, QuorateError, Rejected, SessionLost, Unsupported
+from quorate.errors import (
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    Moved,
+    NodeFailed,
+    QuorateError,
+    Rejected,
+    SessionLost,
+    Unsupported,
+)
 from quorate.store import KeyValue
 
 __all__ = ["ClusterRows", "ClusterStore"]
