@@ -13,9 +13,12 @@ from backends.conftest import service_url, shared_cluster
 from cli.running import invoke, until
 from postgres import ledger
 from postgres.ledger import KEYS, deposit, eventually, make_app
+from quorate.app.admin.archive import write_archive
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import MARKER
 from quorate.app.state.cluster import ClusterRows
+from quorate.app.state.store import Row
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["service_url", "shared_cluster"]
@@ -120,6 +123,22 @@ class TestTransfer:
         check(f"{url}-new", target)
         check(url, source)
 
+    def test_many_pages_and_slots_of_daemons_arrive_unchanged(self, run, new_store, tmp_path):
+        rows = [Row("Metrics", b"", "reminder", node, b"a/b", b"", 0.1) for node in ("7", "rack 1/hôte%")]
+        rows += [Row("Cart", b"%d" % n, "head", None, b"", bytes(1000)) for n in range(2000)]
+        rows += [Row("Cart", b"\xff/", "failed", None, b"%d" % n, bytes(1000)) for n in range(2000)]
+
+        async def pages():
+            yield rows
+
+        components = {"Metrics": Declaration("daemon per node"), "Cart": Declaration("sharded", 4)}
+        asyncio.run(write_archive(tmp_path / "in", "ledger", components, pages()))
+        store = new_store()
+        run("import", "in", "--store", store)
+        run("export", "out", "--store", store)
+        imported, exported = (sorted((tmp_path / name).read_bytes().splitlines()[1:]) for name in ("in", "out"))
+        assert imported == exported
+
     def test_import_can_be_repeated_after_any_write(self, run, url, new_store, writers):
         fill(url, "cluster")
         run("export", "state")
@@ -213,7 +232,7 @@ def test_mistakes_change_nothing(run, url, tmp_path):
         ("COMPONENT=NUMBER", "migrate", "--slots=64"),
         ("there are: Account", "migrate", "--slots=Cart=64"),
         ("expected 1 to", "migrate", "--slots=Account=0"),
-        ("same cluster", "migrate", f"--to-url={url}/", "--replace"),
+        ("same cluster", "migrate", f"--to-url={url.replace('127.0.0.1', 'localhost')}", "--replace"),
         ("--store", "adopt"),
     ):
         assert words in run(*arguments, code=2)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,11 @@ from postgres.ledger import KEYS, PATIENCE, deposit, eventually, make_app
 from postgres.proxy import Proxy
 from quorate.errors import (
     AccessDenied,
+    CallFailed,
     ConfigError,
     Indeterminate,
-    LimitExceeded,
     QuorateError,
+    Rejected,
     RequestTimeout,
     Unreachable,
     Unsupported,
@@ -102,8 +104,11 @@ def test_failure_is_reported_and_heals(postgres, url, store, schema, name, kind,
             try:
                 for call in calls:
                     error = await refusal(call)
-                    with pytest.raises(kind, match=words):
-                        raise error
+                    if isinstance(error, CallFailed):  # it passed through the method
+                        assert error.type == kind.__name__
+                    else:  # the caller is not the one who lacks a right
+                        assert isinstance(error, Rejected if kind is AccessDenied else kind)
+                    assert re.search(words, str(error))
                     assert postgres.password not in str(error)
             finally:
                 await asyncio.to_thread(end)
@@ -176,7 +181,7 @@ def test_commit_to_silent_database_is_indeterminate(postgres, url, store):
     async def main():
         async with Proxy(postgres, store) as proxy, app.run(url, store=f"{proxy.url}&timeout=4"):
             proxy.fault = "delay sync"
-            with pytest.raises(Indeterminate, match="did not answer in time"):
+            with pytest.raises(CallFailed, match=r"raised Indeterminate.*did not answer in time"):
                 await account("anna").add(1)
             assert await account("anna").deposit(1) == 3
 
@@ -197,7 +202,7 @@ def test_full_disk_refuses_only_the_commits_that_need_room(postgres, url, store,
             await asyncio.gather(*(account(key).note("first", b"") for key in keys))
             writes = (account(key).note("second", large if key == "7" else b"small") for key in keys)
             outcomes = await asyncio.gather(*writes, return_exceptions=True)
-            with pytest.raises(LimitExceeded, match=r"is full: .*No space left on device"):
+            with pytest.raises(CallFailed, match=r"was not stored.*is full: .*No space left on device"):
                 raise outcomes.pop(7)
             assert outcomes == [None] * 19
             assert await account("7").notes() == {"first": b""}
@@ -224,7 +229,7 @@ def test_connection_lost_during_commit(postgres, url, store, fault, method):
             if method == "deposit":  # it is idempotent, and so repeated
                 assert await account("anna").deposit(10) == 10
             else:
-                with pytest.raises(Indeterminate, match="may or may not"):
+                with pytest.raises(CallFailed, match=r"raised Indeterminate.*may or may not"):
                     await account("anna").add(10)
             assert proxy.struck.is_set()
             assert await account("anna").balance() == expected

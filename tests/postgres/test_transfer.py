@@ -74,6 +74,14 @@ class TestTransfer(shared.TestTransfer):
         )
         assert deposit(url, store) == 2
 
+    def test_outdated_backup_is_not_taken_for_the_database(self, run, url, postgres):
+        original, backup = (f"{postgres.url.removesuffix('postgres')}{name}" for name in ("original", "backup"))
+        postgres.sql("CREATE DATABASE original")
+        deposit(url, original)
+        postgres.sql("CREATE DATABASE backup TEMPLATE original")
+        deposit(url, original)
+        assert "with other state" in run("migrate", "--store", original, "--to-store", backup, code=1)
+
     def test_read_only_database_can_be_exported(self, run, url, new_store):
         store = new_store()
         deposit(url, store)

@@ -53,11 +53,7 @@ class _Header(_Format):
     components: dict[str, Declaration]
 
 
-class _Trailer(msgspec.Struct):
-    checksum: str
-
-
-_line_decoder: Final[msgspec.json.Decoder[Row | _Trailer]] = msgspec.json.Decoder(Row | _Trailer)
+_line_decoder: Final[msgspec.json.Decoder[Row | dict[str, str]]] = msgspec.json.Decoder(Row | dict[str, str])
 
 
 @contextlib.contextmanager
@@ -85,7 +81,7 @@ async def write_archive(
         async for rows in pages:
             checksum.add(rows)
             file.write(encoder.encode_lines(rows))
-        file.write(encoder.encode_lines([_Trailer(str(checksum))]))
+        file.write(encoder.encode_lines([{"checksum": str(checksum)}]))
 
 
 class Archive:
@@ -122,7 +118,7 @@ class Archive:
                     if isinstance(line, Row):
                         rows.append(line)
                     else:
-                        expected = line.checksum
+                        expected = line.get("checksum", "")
                 checksum.add(rows)
                 yield rows
         if str(checksum) != expected:

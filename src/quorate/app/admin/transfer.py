@@ -107,6 +107,8 @@ class Transfer:
         app = source.app
         is_same_store = await target.identity() == app.record.identity
         if target.app is app and is_same_store:
+            if source.shown != target.shown and await source.identity() == app.record.identity:
+                await self._check_equal(source, target)
             return await self._change_slots(target)
         if target.app is not app or app.record.checksum:
             check_finished(app.name, app.record)
@@ -182,6 +184,11 @@ class Transfer:
             await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
             await catalog.declare(cluster, components)
         return expected.rows
+
+    async def _check_equal(self, source: Place, target: Place) -> None:
+        """Tell another URL of a database from an outdated backup of it, which has the same identity."""
+        if len({str(await self._measure(await place.open_state())) for place in (source, target)}) > 1:
+            raise Rejected(f"{target.shown} is a copy of {source.shown} with other state: migrate to a new schema")
 
     def _check_unbound(self, app: StoppedApp, identity: str | None) -> None:
         if app.record.identity not in ("", identity) and not self.may_replace:
