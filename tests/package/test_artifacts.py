@@ -18,6 +18,7 @@ TREE = Path(__file__).parents[2]
 DIST = os.environ.get("QUORATE_DIST")
 pytestmark = pytest.mark.skipif(DIST is None, reason="QUORATE_DIST names no folder with a built wheel and sdist")
 
+ASSETS = (".jinja", ".css", ".js", ".svg")
 NOT_SHIPPED = {".gitattributes", ".github"}
 """Files of the repository that do not belong to a release."""
 
@@ -57,8 +58,13 @@ def test_wheel_has_every_python_module(wheel: dict[str, bytes]) -> None:
     assert "quorate/py.typed" in wheel
 
 
+def test_wheel_has_the_templates_and_static_files(wheel: dict[str, bytes]) -> None:
+    assets = {path.relative_to(TREE / "src").as_posix() for path in (TREE / "src").rglob("*") if path.suffix in ASSETS}
+    assert assets == {name for name in wheel if name.endswith(ASSETS)}
+
+
 def test_wheel_has_no_source_of_compiled_code(wheel: dict[str, bytes]) -> None:
-    allowed = {".py", ".pyi", ".so", ".typed"}
+    allowed = {".py", ".pyi", ".so", ".typed", *ASSETS}
     strange = [name for name in wheel if ".dist-info/" not in name and PurePosixPath(name).suffix not in allowed]
     assert strange == []
     assert {name.split("/")[0] for name in wheel} == {"quorate", f"quorate-{__version__}.dist-info"}
