@@ -68,6 +68,8 @@ def test_plans_made_for_empty_tables_read_few_rows_of_large_ones(postgres):
             await store.commit(Commit(ANNA, 1, version, head, [Entry("message", b"a", head, 1.0)]))
         await store.get(ANNA, "message", b"a")
         await store.scan(ANNA, "message", b"", b"z", 5)
+        for kind in ("message", "failed"):
+            await store.entries("Cart", kind, None, None, 5)
         await store.keys("Cart", b"", 5)
         assert [entry async for entry in store.due(("Cart", 1), 2.0)]
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, get_args
 
 from quorate.app.model.slots import SlotId
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, StateStore
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row, StateStore
 from quorate.errors import LimitExceeded, Moved
 
 __all__ = ["StateStoreSuite"]
@@ -266,6 +266,27 @@ class StateStoreSuite:
             if len(seen) % 100 == 0:
                 await self._write(ANNA, None, Entry("reminder", due.name, None))
         _expect(sorted(seen), names)
+
+    @_test
+    async def test_entries_are_listed_in_pages_across_keys_and_for_one_key(self) -> None:
+        addresses = [Address("Cart", 1 + number // 70, b"%d" % number) for number in range(75)]
+        kinds: list[Kind] = [*get_args(Listed), "result", "bundle"]
+        entries = [_entry(kind, name) for kind in kinds for name in (b"a", b"a/b")]
+        for address in (*addresses, Address("Carts", 1, b"7")):
+            await self._write(address, None, *entries)
+        for kind in get_args(Listed):
+            for of, limit in ((None, 47), (addresses[7], 1)):
+                rows: list[Row] = []
+                while page := await self.store.entries("Cart", kind, of, rows[-1] if rows else None, limit):
+                    _expect((len(rows) % limit, len(page) <= limit), (0, True))
+                    rows += page
+                expected = {
+                    Row("Cart", key.key, kind, key.slot if kind in TIMED else None, entry.name, entry.value, entry.due)
+                    for key in ([of] if of else addresses)
+                    for entry in entries
+                    if entry.kind == kind
+                }
+                _expect((len(rows), set(rows)), (len(expected), expected))
 
     @_test
     async def test_slot_identifies_only_timed_entries(self) -> None:

@@ -4,8 +4,8 @@
 
     state/<component>/<key>                         the head; its version is the row's revision
     reminders/<component>/<slot>/<name>/<key>       the due time, as a JSON number
-    timed/<component>/<slot>/<key>/<kind>/<name>    the due time in 8 bytes, then the value
-    entries/<component>/<key>/<kind>/<name>         the value
+    timed/<component>/<slot>/<kind>/<key>/<name>    the due time in 8 bytes, then the value
+    entries/<component>/<kind>/<key>/<name>         the value
 
 All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
 """
@@ -15,10 +15,11 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
+import re
 import struct
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
 from typing import Any, Final, NamedTuple, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
@@ -29,7 +30,7 @@ from quorate.api import op
 from quorate.app.model.context import current
 from quorate.app.model.slots import SlotId, claim_key
 from quorate.app.state.reserve import commit_with_reserve
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Row
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
 from quorate.client.keys import prefix_end
 from quorate.errors import (
     Indeterminate,
@@ -47,6 +48,7 @@ from quorate.store import KeyValue
 __all__ = ["ClusterRows", "ClusterStore"]
 
 PAGE_ROWS: Final = 1000
+SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The most transactions in flight. Further commits wait, and share the next one."""
@@ -110,6 +112,38 @@ class ClusterStore:
         """See :class:`StateStore`."""
         prefix = _head_row(Address(component, 0, b""))
         return [row.key[len(prefix) :] for row in await self._range(prefix + start, prefix_end(prefix), limit)]
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """See :class:`StateStore`. Without ``of``, the slot of a daemon is a number if its name looks like one."""
+        start = b""
+        if after is not None:
+            start = _entry_row(Address(component, after.slot or 0, after.key), kind, after.name) + b"\0"
+        if of is None and kind == "message":
+            rows = await self._skip_scan(f"timed/{component}/", b"message/", prefix_end(b"message/"), start, limit)
+        elif of is not None and kind == "reminder":
+            folder = _slot_prefix("reminders", (component, of.slot))
+            rows = await self._skip_scan(folder, of.key, of.key + b"\0", start, limit)
+        else:
+            folder = f"reminders/{component}/" if kind == "reminder" else f"entries/{component}/{kind}/"
+            prefix = folder.encode() if of is None else _entry_row(of, kind, b"")
+            rows = await self._range(max(start, prefix), prefix_end(prefix), limit)
+        daemons = [component] if of is not None and isinstance(of.slot, str) else []
+        return [_decode_row(row, daemons) for row in rows]
+
+    async def _skip_scan(self, folder: str, low: bytes, high: bytes, start: bytes, limit: int) -> list[KeyValue]:
+        """Return the rows ``<folder><any part>/<rest>`` with ``low <= rest < high``, and jump over most others."""
+        prefix = folder.encode()
+        matches: list[KeyValue] = []
+        while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), SKIP_ROWS)):
+            for row in rows:
+                part, _, rest = row.key[len(prefix) :].partition(b"/")
+                if low <= rest < high:
+                    matches.append(row)
+                subfolder = prefix + part + b"/"
+                start = prefix_end(subfolder) if rest >= high else subfolder + max(low, rest + b"\0")
+        return matches[:limit]
 
     async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
         """See :class:`StateStore`. The rows are not ordered by time, so this reads all timed entries of the slot."""
@@ -238,27 +272,9 @@ class ClusterRows:
         for prefix in (b"state/", b"entries/", b"reminders/", b"timed/"):
             start, limit = prefix, 16
             while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
-                yield [self._decode(row) for row in rows]
+                yield [_decode_row(row, self._daemons) for row in rows]
                 start = rows[-1].key + b"\0"
                 limit = min(PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.key) + len(row.value) for row in rows))
-
-    def _decode(self, row: KeyValue) -> Row:
-        try:
-            folder, name, rest = row.key.split(b"/", 2)
-            component = name.decode()
-            if folder == b"state":
-                return Row(component, rest, "head", None, b"", row.value)
-            if folder == b"entries":
-                key, kind, name = rest.split(b"/", 2)
-                if kind.decode() not in get_args(Kind):
-                    raise ValueError(f"unknown kind {kind!r}")
-                return Row(component, unquote_to_bytes(key), cast(Kind, kind.decode()), None, name, row.value)
-            due, text = _decode_due(row), unquote(rest.partition(b"/")[0].decode())
-            slot = int(text) if text.isdecimal() and component not in self._daemons else text
-            value = _decode_entry(due.kind, due.name, row.value).value
-            return Row(component, due.key, due.kind, slot, due.name, value, due.due)
-        except (ValueError, struct.error) as error:
-            raise Unsupported(f"cannot read the row {row.key!r}: {error}; upgrade Quorate, or delete the row") from None
 
     async def restore(self, rows: Sequence[Row]) -> None:
         """See :class:`BulkStore`."""
@@ -303,7 +319,7 @@ def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
     if kind == "reminder":
         return f"{_slot_prefix('reminders', slot_id)}{quote(name, safe='')}/".encode() + address.key
     prefix = _slot_prefix("timed", slot_id) if kind in TIMED else f"entries/{address.component}/"
-    return f"{prefix}{quote(address.key, safe='')}/{kind}/".encode() + name
+    return f"{prefix}{kind}/{quote(address.key, safe='')}/".encode() + name
 
 
 def _encode_entry(entry: Entry) -> bytes:
@@ -321,11 +337,30 @@ def _decode_entry(kind: Kind, name: bytes, data: bytes) -> Entry:
     return Entry(kind, name, data)
 
 
+def _decode_row(row: KeyValue, daemons: Container[str]) -> Row:
+    try:
+        folder, name, rest = row.key.split(b"/", 2)
+        component = name.decode()
+        if folder == b"state":
+            return Row(component, rest, "head", None, b"", row.value)
+        if folder == b"entries":
+            kind, key, name = rest.split(b"/", 2)
+            if kind.decode() not in get_args(Kind):
+                raise ValueError(f"unknown kind {kind!r}")
+            return Row(component, unquote_to_bytes(key), cast(Kind, kind.decode()), None, name, row.value)
+        due, text = _decode_due(row), unquote(rest.partition(b"/")[0].decode())
+        slot = int(text) if re.fullmatch("0|[1-9][0-9]*", text) and component not in daemons else text
+        value = _decode_entry(due.kind, due.name, row.value).value
+        return Row(component, due.key, due.kind, slot, due.name, value, due.due)
+    except (ValueError, struct.error) as error:
+        raise Unsupported(f"cannot read the row {row.key!r}: {error}; upgrade Quorate, or delete the row") from None
+
+
 def _decode_due(row: KeyValue) -> Due:
     folder, _, _, first, rest = row.key.split(b"/", 4)
     if folder == b"reminders":
         return Due(rest, "reminder", unquote_to_bytes(first), float(row.value))
-    kind, name = rest.split(b"/", 1)
+    kind, (key, name) = first, rest.split(b"/", 1)
     if kind.decode() not in TIMED:
         raise ValueError(f"unknown kind {kind!r}")
-    return Due(unquote_to_bytes(first), cast(Kind, kind.decode()), name, _TIME.unpack_from(row.value)[0])
+    return Due(unquote_to_bytes(key), cast(Kind, kind.decode()), name, _TIME.unpack_from(row.value)[0])

@@ -14,10 +14,13 @@ import msgspec
 
 from quorate.app.model.slots import Slot, SlotId
 
-__all__ = ["TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "Kind", "Row", "StateStore"]
+__all__ = ["TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "Kind", "Listed", "Row", "StateStore"]
 
 Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed"]
 """What an entry is; docs/internals/state.md has the formats."""
+
+Listed: TypeAlias = Literal["reminder", "message", "failed"]
+"""The kinds that operators list across keys."""
 
 TIMED: Final[frozenset[Kind]] = frozenset({"reminder", "message", "result", "sweep", "bundle"})
 """The kinds whose entries have a due time."""
@@ -117,6 +120,14 @@ class StateStore(Protocol):
 
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """Return the first ``limit`` keys from ``start`` on that have a head, in the order of their bytes."""
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """Return the next ``limit`` entries of a kind in a component, or only those ``of`` one key, in a stable order.
+
+        ``after`` is a row of the previous page. It may lack its value, and may have been deleted since.
+        """
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -62,6 +62,9 @@ CREATE TABLE {schema}.quorate_entries (
 ) WITH (fillfactor = 90);
 CREATE INDEX quorate_entries_due ON {schema}.quorate_entries (app, component, slot, due, key, kind, name)
     WHERE due IS NOT NULL;
+-- For operators. The expression keeps the planner from serving their query with the primary key.
+CREATE INDEX quorate_entries_listed ON {schema}.quorate_entries (app, (component || '/' || kind), key, slot, name)
+    WHERE kind IN ('reminder', 'message', 'failed');
 """
 
 _CHECK: Final = """
@@ -124,6 +127,19 @@ BEGIN
     PERFORM {schema}.quorate_check(_app, _cluster);
     RETURN QUERY SELECT key FROM {schema}.quorate_heads
     WHERE app = _app AND component = _component AND key >= _start AND deleted_at IS NULL ORDER BY key LIMIT _limit;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_list(
+    _app integer, _cluster text, _component text, _kind text, _key bytea, _slot text, _name bytea,
+    _last_key bytea, _last_slot text, _limit bigint
+) RETURNS TABLE (key bytea, slot text, name bytea, value bytea, due float8) {settings} AS $$
+BEGIN
+    PERFORM {schema}.quorate_check(_app, _cluster);
+    RETURN QUERY SELECT e.key, e.slot, e.name, e.value, e.due FROM {schema}.quorate_entries e
+    WHERE e.app = _app AND e.component || '/' || e.kind = _component || '/' || _kind
+        AND e.kind IN ('reminder', 'message', 'failed')
+        AND (e.key, e.slot, e.name) >= (_key, _slot, _name) AND (e.key, e.slot) <= (_last_key, _last_slot)
+    ORDER BY e.key, e.slot, e.name LIMIT _limit;
 END $$;
 
 -- Returns the timed entries after a given one, up to and including the first that is due after _until.

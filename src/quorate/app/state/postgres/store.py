@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote
 from quorate.app.model.slots import Slot, SlotId
 from quorate.app.state.postgres.batcher import Batcher
 from quorate.app.state.postgres.database import Database
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Row
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
 from quorate.errors import LimitExceeded, Moved
 
 __all__ = ["PostgresStore"]
@@ -110,6 +110,18 @@ class PostgresStore:
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """See :class:`StateStore`."""
         return [key for (key,) in await self._select("keys", component, start, limit)]
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """See :class:`StateStore`."""
+        start = (b"", "", b"") if after is None else (after.key, _encode_slot(after.slot), after.name + b"\0")
+        end = (b"\xff" * 1025, "")  # after the longest key
+        if of is not None:
+            end = (of.key, _entry_prefix(of, kind)[3])
+            start = max(start, (*end, b""))
+        rows = await self._select("list", component, kind, *start, *end, limit)
+        return [Row(component, key, kind, _decode_slot(slot), *rest) for key, slot, *rest in rows]
 
     async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
         """See :class:`StateStore`. The entries come in the order of their times."""
