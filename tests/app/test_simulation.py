@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -122,19 +121,7 @@ def finds_error(words: str) -> bool:
 
 @pytest.mark.slow
 def test_writes_without_a_fence_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Unfenced:
-        """Conditions on the claim always hold."""
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(op, name)
-
-        def create_revision(self, key: str) -> Unfenced:
-            return self
-
-        def __eq__(self, other: object) -> Any:
-            return op.missing("nothing")
-
-    monkeypatch.setattr(cluster, "op", Unfenced())
+    monkeypatch.setattr(cluster, "_fence", lambda prefix, commit: op.missing("nothing").encoded(prefix))
     assert finds_error("was written in epoch")
 
 

@@ -247,6 +247,33 @@ class Core:
     ) -> Flow[Committed]:
         """A transaction."""
         prefix = self.prefix
+        result = yield from self.transact(
+            [each.encoded(prefix) for each in parts._when],
+            [each.part(prefix) for each in parts._then],
+            [each.part(prefix) for each in parts._otherwise],
+            timeout,
+            if_fence,
+            client_session,
+            reserve,
+        )
+        if ResultFlag.SHORT in result.flags:
+            return Committed(result.succeeded, result.revision, None)
+        branch = parts._then if result.succeeded else parts._otherwise
+        found = decode_parts(result.body, len(prefix))
+        results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, found, strict=True))
+        return Committed(result.succeeded, result.revision, results)
+
+    def transact(
+        self,
+        conditions: list[bytes],
+        then: list[bytes],
+        otherwise: list[bytes],
+        timeout: float | None,
+        if_fence: Fence | None = None,
+        client_session: ClientSession | None = None,
+        reserve: bool = False,
+    ) -> Flow[Result]:
+        """A transaction whose parts are encoded already."""
         head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
         left = self.seconds(timeout)
         if reserve and self.backend.capabilities is QUORATE:
@@ -256,20 +283,8 @@ class Core:
             left = max(deadline - time.monotonic(), 0.0)
             if status.get("store", {}).get("version", 1) >= 4:
                 head["reserve"] = True
-        command = commands.transaction(
-            [each.encoded(prefix) for each in parts._when],
-            [each.part(prefix) for each in parts._then],
-            [each.part(prefix) for each in parts._otherwise],
-            fence=fence_of(if_fence, prefix),
-            **head,
-        )
-        result = checked((yield from self.backend.write(command, left, client_session)))
-        if ResultFlag.SHORT in result.flags:
-            return Committed(result.succeeded, result.revision, None)
-        branch = parts._then if result.succeeded else parts._otherwise
-        found = decode_parts(result.body, len(prefix))
-        results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, found, strict=True))
-        return Committed(result.succeeded, result.revision, results)
+        command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, self.prefix), **head)
+        return checked((yield from self.backend.write(command, left, client_session)))
 
     # Reading
 

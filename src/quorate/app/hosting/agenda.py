@@ -111,13 +111,21 @@ class Agenda:
     def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None:
         """Take note of the entries of a commit that has, or may have, been stored."""
         for entry in entries:
+            if entry.due is None and entry.kind != "reminder":
+                continue
             chore = Chore.of(owned, key, entry.kind, entry.name)
             if is_certain and entry.kind == "reminder":
                 self._chores.discard(chore)
                 self._forget_failures(chore)
             if entry.due is not None and chore not in self._failures:
-                self._add(chore, entry.due)
-        self._advance()
+                if not entry.due and self._has_room():  # then nothing else is waiting for room
+                    self._dispatch(chore)
+                else:
+                    self._add(chore, entry.due)
+                    self._advance()
+
+    def _has_room(self) -> bool:
+        return self._weight < STARTING_MAX and len(self._lanes) < RUNNING_MAX
 
     def _add(self, chore: Chore, due: float) -> None:
         if chore.owned.closing:
@@ -136,7 +144,7 @@ class Agenda:
     def _advance(self) -> None:
         """Start what is due, and set the alarm for what comes next."""
         now = self._clock.now()
-        while self._weight < STARTING_MAX and len(self._lanes) < RUNNING_MAX and self._chores.next_time <= now:
+        while self._has_room() and self._chores.next_time <= now:
             self._dispatch(self._chores.pop(0)[0])
             self._room.set()
         if not self._is_reading and self._unread.next_time <= now:

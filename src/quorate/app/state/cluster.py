@@ -29,8 +29,9 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.model.context import current
 from quorate.app.model.slots import SlotId, claim_key
-from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.state.reserve import warn_full
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
+from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.errors import (
     Indeterminate,
@@ -43,7 +44,7 @@ from quorate.errors import (
     SessionLost,
     Unsupported,
 )
-from quorate.store import KeyValue
+from quorate.store import KeyValue, commands
 
 __all__ = ["ClusterRows", "ClusterStore"]
 
@@ -76,8 +77,8 @@ class ClusterStore:
         self.value_max = client.capabilities.value_max - _TIME.size
         self._loop = asyncio.get_running_loop()
         self._requests: deque[_Request] = deque()
-        self._writers: set[asyncio.Task[Any] | None] = set()
-        self._is_writer_starting = False
+        self._transactions: set[asyncio.Future[None]] = set()
+        self._is_flush_due = False
 
     def _timeout(self) -> float:
         """Return the client's timeout, or the time that the running call has left if that is longer."""
@@ -181,23 +182,27 @@ class ClusterStore:
         """See :class:`StateStore`."""
         future: asyncio.Future[int] = self._loop.create_future()
         self._requests.append(_Request(commit, self._timeout(), future))
-        self._start_writer()
+        if not self._is_flush_due:
+            if self._transactions:
+                self._is_flush_due = True
+                self._loop.call_soon(self._flush)
+            else:  # a single commit does not wait for others
+                self._flush()
         return future
 
-    def _start_writer(self) -> None:
-        if not self._is_writer_starting and self._requests and len(self._writers) < TRANSACTIONS_MAX:
-            self._is_writer_starting = True
-            self._writers.add(asyncio.Task(self._write_next_group(), loop=self._loop))
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        while self._requests and len(self._transactions) < TRANSACTIONS_MAX:
+            self._start(self._next_group())
 
-    async def _write_next_group(self) -> None:
-        self._is_writer_starting = False
-        task, group = asyncio.current_task(self._loop), self._next_group()
-        self._start_writer()
-        try:
-            await self._write(group)
-        finally:
-            self._writers.discard(task)
-        self._start_writer()
+    def _start(self, group: list[_Request]) -> None:
+        transaction = self._client._runner.start(self._write(group))
+        self._transactions.add(transaction)
+        transaction.add_done_callback(self._ended)
+
+    def _ended(self, transaction: asyncio.Future[None]) -> None:
+        self._transactions.discard(transaction)
+        self._flush()
 
     def _next_group(self) -> list[_Request]:
         group: dict[tuple[str, bytes], _Request] = {}
@@ -214,12 +219,13 @@ class ClusterStore:
             group[key] = self._requests.popleft()
         return list(group.values())
 
-    async def _write(self, group: list[_Request]) -> None:
+    def _write(self, group: list[_Request]) -> Flow[None]:
         try:
-            revision = await self._transact(group)
+            revision = yield from self._transact(group)
         except QuorateError as error:
             if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
-                await asyncio.gather(*(self._write([request]) for request in group))
+                for request in group:
+                    self._start([request])
                 return
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
             if isinstance(error, InvalidArgument):  # too many operations, or too long a row
@@ -232,25 +238,29 @@ class ClusterStore:
             if not future.done():
                 future.set_result(commit.version if commit.head is None else revision if commit.head else 0)
 
-    async def _transact(self, group: list[_Request]) -> int:
-        conditions: list[op.Condition] = []
-        writes: list[op.Operation[Any]] = []
+    def _transact(self, group: list[_Request]) -> Flow[int]:
+        # The parts are encoded directly, because the objects of quorate.op would be a third of a commit's cost.
+        core, prefix = self._client._core, self._client._core.prefix
+        conditions, writes = [], []
         for commit, _, _ in group:
-            address, head = commit.address, _head_row(commit.address)
-            conditions.append(op.create_revision(claim_key(address.component, address.slot)) == commit.epoch)
-            conditions.append(op.mod_revision(head) == commit.version)
+            address, head = commit.address, prefix + _head_row(commit.address)
+            conditions += (_fence(prefix, commit), commands.compare(head, "mod_revision", "==", commit.version))
             if commit.head is not None:
-                writes.append(op.put(head, commit.head) if commit.head else op.delete(head))
+                writes.append(commands.do_put(head, commit.head) if commit.head else commands.do_delete(head))
             for entry in commit.entries:
-                row = _entry_row(address, entry.kind, entry.name)
-                writes.append(op.delete(row) if entry.value is None else op.put(row, _encode_entry(entry)))
-        transaction = self._client.transaction().when(*conditions).then(*writes)
+                row = prefix + _entry_row(address, entry.kind, entry.name)
+                writes.append(
+                    commands.do_delete(row) if entry.value is None else commands.do_put(row, _encode_entry(entry))
+                )
         timeout = max(request.timeout for request in group)
-        if all(request.commit.is_deletion for request in group):
-            committed = await commit_with_reserve(transaction, timeout=timeout)
-        else:
-            committed = await transaction.commit(timeout=timeout)
-        if not committed:
+        try:
+            committed = yield from core.transact(conditions, writes, [], timeout)
+        except LimitExceeded as full:
+            if not all(request.commit.is_deletion for request in group):
+                raise
+            committed = yield from core.transact(conditions, writes, [], timeout, reserve=True)
+            warn_full(full)
+        if not committed.succeeded:
             raise Moved("the slot has another owner, or the key has another version")
         return committed.revision
 
@@ -299,6 +309,11 @@ class ClusterRows:
     async def _write(self, writes: list[op.Operation[Any]]) -> None:
         if not await self._client.transaction().when(*self._fence).then(*writes).commit():
             raise Rejected("another command has started to change the state of the app: let that one finish")
+
+
+def _fence(prefix: bytes, commit: Commit) -> bytes:
+    claim = claim_key(commit.address.component, commit.address.slot)
+    return commands.compare(prefix + claim.encode(), "create_revision", "==", commit.epoch)
 
 
 def _head_row(address: Address) -> bytes:

@@ -11,7 +11,7 @@ from quorate.api.aio_client import Transaction
 from quorate.api.core import Committed
 from quorate.errors import LimitExceeded
 
-__all__ = ["commit_with_reserve"]
+__all__ = ["commit_with_reserve", "warn_full"]
 
 WARN_SECONDS: Final = 10.0
 
@@ -21,12 +21,17 @@ _warned_at = -math.inf
 
 async def commit_with_reserve(transaction: Transaction, **options: Any) -> Committed:
     """Commit a transaction, in the cluster's reserve if there is no other room."""
-    global _warned_at
     try:
         return await transaction.commit(**options)
     except LimitExceeded as full:
         committed = await transaction.commit(reserve=True, **options)
-        if time.monotonic() >= _warned_at + WARN_SECONDS:
-            _warned_at = time.monotonic()
-            _log.warning("the store is full, so components can only read and delete state: %s", full)
+        warn_full(full)
         return committed
+
+
+def warn_full(error: LimitExceeded) -> None:
+    """Log, at most every few seconds, that a write has needed the reserve."""
+    global _warned_at
+    if time.monotonic() >= _warned_at + WARN_SECONDS:
+        _warned_at = time.monotonic()
+        _log.warning("the store is full, so components can only read and delete state: %s", error)
