@@ -161,6 +161,7 @@ class CallFailed(QuorateError):
     """
 
     _declared: bytes = b""  # the encoded exception, if its class is declared with @app.error
+    _has_run = True  # False if the activation failed, and not the method
 
     def __init__(self, message: str, *, type: str = "", text: str = "") -> None:
         super().__init__(message)

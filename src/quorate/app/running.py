@@ -124,6 +124,7 @@ class Running:
                 encryption = await load_encryption(self.client, self.watcher)
             peers = Peers(self.app.name, f"{socket.gethostname()} {os.getpid()}", secret, self.deadlines, encryption)
             stack.callback(peers.close)
+            stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
             self.runtime = Runtime(self.app.extensions, loop, threads, self.clock, self.caller.reference)
             stack.callback(

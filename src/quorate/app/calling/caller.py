@@ -9,7 +9,7 @@ import itertools
 import os
 import time
 import weakref
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from threading import get_ident
 from typing import Any, Final, NoReturn, final
 
@@ -39,6 +39,7 @@ from quorate.errors import (
     InvalidArgument,
     Moved,
     NotHappened,
+    Overloaded,
     QuorateError,
     RequestTimeout,
     Unreachable,
@@ -126,6 +127,8 @@ class Caller:
                 call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
                 headers = None if call.extra is None else call.extra.headers
                 call.extra = Extra(headers, call_id.expires - time.monotonic(), method.digest(arguments, named))
+                if context is not None:
+                    return method.decode_result(await self._send_nested(context, reference, method, call))
             elif reference.idempotency_key is not None and not method.is_read:
                 raise InvalidArgument(
                     f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)"
@@ -148,19 +151,32 @@ class Caller:
         name, number, in_flight = self._name, next(self._numbers), self._idempotent_calls
         in_flight[number] = None
         call.idempotency_key = (name, number, next(iter(in_flight)))
+        doubts: list[object] = []
         try:
-            return await self.send(reference, method, call)
-        except (asyncio.CancelledError, Indeterminate):
-            # The call may still be running. Later calls must not declare it answered, or its nested calls would be
-            # refused as late copies. So they use another name.
-            if name == self._name:
-                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
-            raise
+            return await self.send(reference, method, call, doubts.append)
         finally:
             del in_flight[number]
+            # Later calls must not declare this one finished while a part of it may still be running, or its nested
+            # calls would be refused as late copies. So they use another name.
+            if doubts and name == self._name:
+                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
 
-    async def send(self, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
-        """Send a call to the owner of its slot within ``call.seconds``, and return the encoded result."""
+    async def _send_nested(self, context: Context, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
+        doubts: list[object] = []
+        context.open_calls += 1
+        try:
+            return await self.send(reference, method, call, doubts.append)
+        finally:
+            if not doubts:
+                context.open_calls -= 1
+
+    async def send(
+        self, reference: Reference, method: Method, call: Call, doubt: Callable[[object], None] = lambda cause: None
+    ) -> msgspec.Raw:
+        """Send a call to the owner of its slot within ``call.seconds``, and return the encoded result.
+
+        ``doubt`` is called if an attempt, or a nested call of one, may go on running.
+        """
         now = time.monotonic()
         deadline = now + call.seconds
         refusal: QuorateError | None = None
@@ -187,10 +203,14 @@ class Caller:
                     finally:
                         if answer is None:
                             peer.forget(call.id)
+                        if getattr(answer, "is_open", True):
+                            doubt(answer)
                     if type(answer) is Reply:
                         return answer.value
                     raise _error_of(call, answer)
-                except (NotHappened, Indeterminate, InvalidArgument) as error:
+                except QuorateError as error:
+                    if isinstance(error, CallFailed) and error._has_run:
+                        raise
                     refusal = self._check_retry(method, error, refusal)
                     call, successor = copy.copy(call), None  # the worker in this process may still use the first one
                     if isinstance(error, MovedTo) and error.claim.epoch > owner.epoch:
@@ -233,9 +253,11 @@ class Caller:
         indeterminate = earlier if isinstance(earlier, Indeterminate) else None  # an earlier attempt may have happened
         if isinstance(error, (Moved, Unreachable)) or (isinstance(error, Indeterminate) and method.idempotent):
             return indeterminate or error
+        if indeterminate is not None and isinstance(error, (CallFailed, Overloaded)):
+            return indeterminate  # only a repetition that reaches the method can tell the outcome
         if indeterminate is not None:
             raise type(indeterminate)(f"{indeterminate}; its repetition was refused: {error}") from None
-        raise error from None
+        raise error
 
     async def _wait_for_claim(
         self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float

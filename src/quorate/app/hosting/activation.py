@@ -17,6 +17,7 @@ from quorate.app.hosting.turns import Facilities, Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.state.view import StateView
+from quorate.app.transport.failures import is_outage
 from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
 
 __all__ = ["Activation"]
@@ -24,6 +25,7 @@ __all__ = ["Activation"]
 ACTIVATE_SECONDS: Final = 30.0
 DEACTIVATE_SECONDS: Final = 5.0
 """The time limits of the two hooks."""
+RETRY_SECONDS: Final = 0.5
 TURN_SECONDS: Final = 1.0
 """How long an activation keeps others waiting if too many start at a time."""
 CANCEL_SECONDS: Final = 1.0
@@ -72,6 +74,8 @@ class Activation(Turns):
                 hook = Work("hook", "__init__", ACTIVATE_SECONDS, self._initialize)
                 await self.run_now(hook)
                 self._open(hook.name, hook.outcome.result())
+        if self.ending is not None and self.waiting:  # casts wait for the end of an outage
+            await asyncio.sleep(RETRY_SECONDS)
         self._activating = None
 
     def _initialize(self, hook: Work, component: Component[Any], state: StateView) -> Awaitable[None]:
@@ -95,8 +99,14 @@ class Activation(Turns):
                 text = f"it took longer than {ACTIVATE_SECONDS:g} s"
                 error = CallFailed(f"{self} could not be activated: {text}", type="TimeoutError", text=text)
             self.facilities.problems.add(self.owned, self.key, hook, error)
+            if isinstance(error, CallFailed):
+                error._has_run = False
+                error = Unreachable(str(error)) if is_outage(error) else error  # which callers send again
             for invocation in self.take_waiting():
-                invocation.fail(error)
+                if invocation.kind == "cast" and isinstance(error, Unreachable):
+                    self.waiting.append(invocation)
+                else:
+                    invocation.fail(error)
             self._fail()
 
     def _fail(self) -> None:

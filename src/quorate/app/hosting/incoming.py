@@ -16,6 +16,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import CallId
 from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
+from quorate.app.state.key import TooLarge
 from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
 from quorate.app.state.results import find_result, keep_result
 from quorate.app.state.store import Entry
@@ -34,6 +35,8 @@ from quorate.errors import (
 
 __all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream"]
 
+MESSAGE_SECONDS: Final = 30.0
+"""The time limit of a message whose method has none."""
 _NO_EXTRA: Final = Extra()
 
 
@@ -78,11 +81,12 @@ class Incoming(Invocation):
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`."""
         if error is None:
-            self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result))))
+            self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result)), self.open_calls > 0))
             return
         if self.has_called and isinstance(error, (NotHappened, InvalidArgument)):
             error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
-        self.send(encode_error(self.call.id, error))
+        is_open = self.open_calls > 0 or self.task is not None
+        self.send(msgspec.structs.replace(encode_error(self.call.id, error), is_open=is_open))
 
     def abandon(self) -> None:
         """The caller does not wait any more. A call that has started goes on; a read or a stream ends."""
@@ -196,7 +200,8 @@ class Idempotent(Incoming):
         return data
 
     async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
-        if changes or not self.id.number:  # a call that changes nothing can simply run again
+        # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
+        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
             await keep_result(state.key, changes, self.id, result)
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
@@ -216,6 +221,15 @@ class Delivery(Idempotent):
     def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
         super().__init__(call, method, send)
         self.kind = "message"
+        self.limit = self.limit or MESSAGE_SECONDS
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`. A message that can never finish has failed, so that it is set aside in the end."""
+        if isinstance(error, TooLarge):
+            error = CallFailed(str(error), type="TooLarge", text=str(error))
+        elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
+            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        super().answer(result, error)
 
     async def _find_earlier(self, state: StateView) -> bool | None:
         entry = await state.key.get("received", self.extra.message[:PAIR_BYTES])

@@ -17,6 +17,7 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.reference import target_of
+from quorate.app.hosting.incoming import MESSAGE_SECONDS
 from quorate.app.hosting.problems import Problems
 from quorate.app.model.definition import Definition
 from quorate.app.model.slots import place_of
@@ -24,6 +25,7 @@ from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.store import Entry
+from quorate.app.transport.failures import is_outage
 from quorate.app.transport.wire import Call, Extra
 from quorate.client.keys import prefix_end
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, QuorateError, Unsupported
@@ -32,14 +34,10 @@ __all__ = ["Outbox", "new_message"]
 
 ATTEMPTS_MAX: Final = 10
 """How often the method of a message may raise before the message is set aside."""
-CALL_SECONDS: Final = 30.0
+WAIT_SECONDS: Final = 10.0
+"""How long an attempt waits for its answer beyond the time limit of the method."""
 PAGE_MESSAGES: Final = 64
 ERROR_MAX: Final = 500
-OUTAGES: Final = frozenset(
-    {"ConnectionLost", "Indeterminate", "LimitExceeded", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded",
-     "RequestTimeout", "Unreachable", "Unsupported"}
-)  # fmt: skip
-"""Errors inside a method that say nothing about its message. They do not count as attempts."""
 
 
 def new_message(
@@ -86,9 +84,7 @@ class Outbox:
                 is_skipped = await self._send(entry.name, message, storage.clock.now())
             except QuorateError as error:
                 failure = error
-                if isinstance(error, InvalidArgument) or (
-                    isinstance(error, CallFailed) and error.original.type not in OUTAGES
-                ):
+                if _is_caused_by_message(error):
                     message = msgspec.structs.replace(
                         message, failures=message.failures + 1, error=str(error)[:ERROR_MAX]
                     )
@@ -117,10 +113,17 @@ class Outbox:
                 "version of the app that has it"
             )
         definition.extensions.late("message", definition.name, now - message.sent_at)
+        seconds = (method.timeout or MESSAGE_SECONDS) + WAIT_SECONDS
         slot = message.place or definition.slot_of(message.key)
         extra = Extra(message.headers, method.retention, b"", name, skip=message.failures >= ATTEMPTS_MAX)
-        call = Call(
-            0, method.path, message.key, slot, 0, CALL_SECONDS, message.arguments, (), (message.id, 0, 0), extra
-        )
-        reference = self._caller.reference(definition, message.key, slot, CALL_SECONDS)
+        call = Call(0, method.path, message.key, slot, 0, seconds, message.arguments, (), (message.id, 0, 0), extra)
+        reference = self._caller.reference(definition, message.key, slot, seconds)
         return msgspec.msgpack.decode(await self._caller.send(reference, method, call), type=bool)
+
+
+def _is_caused_by_message(error: QuorateError) -> bool:
+    """Return whether a failure counts as an attempt. Outages, a full store and an unfinished upgrade do not."""
+    if isinstance(error, CallFailed):
+        needs_operator = error.original.type in ("AccessDenied", "LimitExceeded", "Unsupported")
+        return error._has_run and not is_outage(error) and not needs_operator
+    return isinstance(error, InvalidArgument)

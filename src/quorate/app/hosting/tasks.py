@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Coroutine, Generator
 from typing import Any, Final, final
@@ -20,15 +21,65 @@ from quorate.app.model.headers import current_headers
 __all__ = ["Tasks"]
 
 
-@final
-class _Spare(Coroutine[Any, Any, None]):
-    """The coroutine of a spare task: it idles until it adopts one that has made its first step.
+class _Wrapper(Coroutine[Any, Any, Any]):
+    """Stands between a task and its coroutine.
 
     This is a class because an ``async def`` that is cancelled before it starts could not pass the cancellation on.
     """
 
+    coroutine: Any
+
+    def close(self) -> None:
+        self.coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        raise TypeError("only its task runs this coroutine")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.coroutine, name)  # debuggers and AnyIO inspect the coroutine of a task
+
+
+@final
+class _WithoutExit(_Wrapper):
+    """A task of user code. asyncio would let its SystemExit end the event loop."""
+
+    def __init__(self, coroutine: Any) -> None:
+        self.coroutine = coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._step(self.coroutine.send, value)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        return self._step(self.coroutine.throw, error)
+
+    def _step(self, method: Any, argument: Any) -> Any:
+        try:
+            return method(argument)
+        except SystemExit as error:
+            raise RuntimeError(f"a task raised {error!r}, which does not end a worker") from error
+
+
+@final
+class _TaskFactory:
+    """Wraps the tasks that invocations create, and leaves all others to the loop's former factory."""
+
+    def __init__(self, former: Any) -> None:
+        self._former = former
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        if current.get() is not None and asyncio.iscoroutine(coroutine):
+            coroutine = _WithoutExit(coroutine)
+        if self._former is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self._former(loop, coroutine, **options)
+
+
+@final
+class _Spare(_Wrapper):
+    """The coroutine of a spare task: it idles until it adopts one that has made its first step."""
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.coroutine: Any = None
+        self.coroutine = None
         self.context: contextvars.Context | None = None
         self.idle = loop.create_future()
         self._first: tuple[Any, ...] = ()
@@ -56,16 +107,6 @@ class _Spare(Coroutine[Any, Any, None]):
         self._first = ()
         return self.context.run(self.coroutine.throw, error)
 
-    def close(self) -> None:
-        if self.context is not None:
-            self.coroutine.close()
-
-    def __await__(self) -> Generator[Any, None, None]:
-        raise TypeError("only its task runs this coroutine")
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.coroutine, name)  # debuggers and AnyIO inspect the coroutine of a task
-
 
 @final
 class Tasks:
@@ -73,6 +114,8 @@ class Tasks:
 
     def __init__(self) -> None:
         self.loop: Final = asyncio.get_running_loop()
+        if not isinstance(self.loop.get_task_factory(), _TaskFactory):
+            self.loop.set_task_factory(_TaskFactory(self.loop.get_task_factory()))
         self._context = contextvars.copy_context()
         self._context.run(current.set, None)
         self._context.run(current_headers.set, None)
@@ -86,9 +129,12 @@ class Tasks:
             spare = self._spare = _Spare(self.loop)
         spare.coroutine, context = coroutine, self._context.copy()
         _enter_task(self.loop, spare.task)
+        references = sys.getrefcount(spare.task)
         try:
             awaited = context.run(coroutine.send, None)
         except StopIteration:
+            if sys.getrefcount(spare.task) != references:  # the code has kept its task, and might cancel it later
+                spare.idle.cancel()
             return None
         finally:
             _leave_task(self.loop, spare.task)

@@ -75,6 +75,7 @@ class Context:
     """
 
     runtime: Runtime
+    name = ""
     deadline: float | None = None
     """In seconds of ``time.monotonic()``."""
     chain: tuple[str, ...] = ()
@@ -87,6 +88,8 @@ class Context:
     refusal: QuorateError | None = None
     """Why its writes are refused."""
     is_read = False
+    open_calls = 0
+    """How many of its nested idempotent calls may still be running."""
     has_called = False
     has_written = False
 

@@ -241,7 +241,8 @@ class ClusterStore:
     def _transact(self, group: list[_Request]) -> Flow[int]:
         # The parts are encoded directly, because the objects of quorate.op would be a third of a commit's cost.
         core, prefix = self._client._core, self._client._core.prefix
-        conditions, writes = [], []
+        conditions: list[bytes] = []
+        writes: list[bytes] = []
         for commit, _, _ in group:
             address, head = commit.address, prefix + _head_row(commit.address)
             conditions += (_fence(prefix, commit), commands.compare(head, "mod_revision", "==", commit.version))

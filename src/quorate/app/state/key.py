@@ -22,7 +22,7 @@ from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
 from quorate.app.state.store import Address, Commit, Entry, Kind, StateStore
 from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, QuorateError
 
-__all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage"]
+__all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage", "TooLarge"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
@@ -34,6 +34,10 @@ BUNDLE: Final = b"reminders"
 Callback: TypeAlias = Callable[[QuorateError | None], None]
 
 _log = logging.getLogger("quorate.app")
+
+
+class TooLarge(LimitExceeded):
+    """A commit that would not fit into an empty store either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +105,7 @@ class Batch:
         self.callbacks.append(lambda error: None if future.done() else future.set_result(error))
         error = await future
         if error is not None:
-            raise error
+            raise LimitExceeded(*error.args) if isinstance(error, TooLarge) else error
 
 
 @final
@@ -262,7 +266,7 @@ class KeyState:
         entries = {name: entry for name, entry in changes.entries.items() if entry.kind != "reminder"}
         entries["bundle", BUNDLE] = Entry("bundle", BUNDLE, msgspec.msgpack.encode(reminders), 0.0)
         if len(entries) > entries_max:
-            raise LimitExceeded(
+            raise TooLarge(
                 f"a commit of {self.shown} has {len(changes.entries)} map items, messages and other entries, and this "
                 f"store takes {entries_max}; nothing was stored: spread the work over several calls"
             )
@@ -337,6 +341,10 @@ class KeyState:
                 f"{self.shown} does not belong to this worker any more (epoch {self.slot.epoch}), or another program "
                 "has changed its stored state; nothing was written"
             )
+        elif (
+            isinstance(cause, LimitExceeded) and batch.size + len(batch.data or b"") > self.slot.storage.store.value_max
+        ):
+            error = TooLarge(*cause.args)
         elif isinstance(cause, QuorateError):
             error = cause
         else:

@@ -204,7 +204,7 @@ class StateView(State):
             context.has_written = True
             if context.is_read:
                 self.definition.warn_once(
-                    "a @read has written state, although reads run concurrently and may be repeated: make it a @call"
+                    f"the @read {context.name}() has written, but reads overlap and may be repeated: make it a @call"
                 )
         return self._changes if self._changes is not None and context is self._owner else Changes()
 

@@ -9,7 +9,7 @@ from quorate.app.model.slots import Claim
 from quorate.app.transport.wire import Failure
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["MovedTo", "decode_error", "encode_error"]
+__all__ = ["MovedTo", "decode_error", "encode_error", "is_outage"]
 
 TEXT_MAX: Final = 100_000
 
@@ -36,13 +36,28 @@ class MovedTo(Moved):
         self.claim = claim
 
 
+def is_outage(error: CallFailed) -> bool:
+    """Return whether user code failed only because the store or another component was not available."""
+    return error.original.type in (
+        "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded",
+        "RequestTimeout", "Unreachable",
+    )  # fmt: skip
+
+
 def encode_error(id: int, error: QuorateError) -> Failure:
     """Convert an error into a message."""
     message = _sendable(str(error))
     if isinstance(error, CallFailed):
         cause = None if error.original is error else encode_error(0, error.original)
         return Failure(
-            id, "CallFailed", message, error.type, _sendable(error.text), declared=error._declared, cause=cause
+            id,
+            "CallFailed",
+            message,
+            error.type,
+            _sendable(error.text),
+            declared=error._declared,
+            cause=cause,
+            has_run=error._has_run,
         )
     if isinstance(error, MovedTo):
         return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
@@ -61,6 +76,6 @@ def decode_error(failure: Failure) -> QuorateError:
     if failure.error in _CLASSES:
         return _CLASSES[failure.error](failure.message)
     error = CallFailed(failure.message, type=failure.raised, text=failure.text)
-    error._declared = failure.declared
+    error._declared, error._has_run = failure.declared, failure.has_run
     error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
     return error

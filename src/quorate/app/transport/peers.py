@@ -339,6 +339,12 @@ class Peers:
         if address not in addresses() and isinstance(peer.channel, Connection) and peer.channel.open:
             peer.channel.abort("its session has ended")
 
+    async def drain(self) -> None:
+        """Wait a moment for casts that have not left this process yet."""
+        for peer in list(self._peers.values()):
+            if isinstance(peer.channel, Connection):
+                await peer.channel.drain(CONNECT_SECONDS)
+
     def close(self) -> None:
         """Close all connections."""
         self._ticker.cancel()

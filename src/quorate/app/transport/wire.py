@@ -130,6 +130,8 @@ class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):
 
     id: int
     value: msgspec.Raw
+    is_open: bool = False
+    """Whether nested idempotent calls may still be running."""
 
 
 class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
@@ -145,6 +147,8 @@ class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
     epoch: int = 0
     declared: bytes = b""
     cause: Failure | None = None
+    has_run: bool = True
+    is_open: bool = False
 
 
 class Cancel(msgspec.Struct, array_like=True, gc=False, tag=5, frozen=True):
@@ -293,7 +297,7 @@ class Connection(asyncio.BufferedProtocol):
             raise Overloaded(f"{self.peer} does not keep up: over {SEND_BYTES_MAX} bytes wait for it; try again later")
         data = _encoder.encode(message)
         if len(data) > PART_BYTES:
-            self._send_long(b"\x91" + data)  # a list with one item
+            self._send_long(b"\x91" + data, in_order=not message.id)  # a list with one item
         else:
             if self._paused:
                 self._check_room()
@@ -327,15 +331,21 @@ class Connection(asyncio.BufferedProtocol):
             if was_congested and not self.is_congested:
                 self._loop.call_soon(self.on_room)
 
-    def _send_long(self, body: bytes) -> None:
+    def _send_long(self, body: bytes, *, in_order: bool) -> None:
         if len(body) > MESSAGE_BYTES_MAX:
             raise LimitExceeded(
                 f"a message of {len(body)} bytes is too long: at most {MESSAGE_BYTES_MAX} bytes fit; pass less, or use "
                 "a @stream"
             )
         self._long_number = (self._long_number + 1) & 0xFFFFFFFF
-        self._long.append((self._long_number, memoryview(body)))
         self._long_bytes += len(body)
+        rest = memoryview(body)
+        if in_order:  # the caller of a cast cannot wait for it, so nothing may overtake it
+            self._write()
+            while rest:
+                rest = self._write_part(self._long_number, rest)
+        else:
+            self._long.append((self._long_number, rest))
         self._check_room()
 
     def _write(self) -> None:
@@ -360,12 +370,9 @@ class Connection(asyncio.BufferedProtocol):
         """Write one part of each of the first long messages. The peer accepts only so many incomplete ones."""
         turn = [self._long.popleft() for _ in range(min(len(self._long), PARTED_MAX // 4))]
         begun = []
-        while turn and not self._paused and self._transport is not None and self.open:
+        while turn and not self._paused and self.open:
             number, rest = turn.pop(0)
-            part, rest = rest[:PART_BYTES], rest[PART_BYTES:]
-            flags = _PART if rest else _PART | _LAST
-            self._transport.write(_PART_HEADER.pack(flags | len(part) + 4, number) + part)
-            self._long_bytes -= len(part)
+            rest = self._write_part(number, rest)
             if rest:
                 begun.append((number, rest))
         self._long.extendleft(reversed(turn + begun))
@@ -374,6 +381,24 @@ class Connection(asyncio.BufferedProtocol):
         if self._long and self.open and not self._paused and not self._flushing:
             self._flushing = True
             self._loop.call_soon(self._flush)
+
+    def _write_part(self, number: int, data: memoryview) -> memoryview:
+        """Write the next part of a long message, and return the rest."""
+        assert self._transport is not None, "there is a connection"
+        part, rest = data[:PART_BYTES], data[PART_BYTES:]
+        flags = _PART if rest else _PART | _LAST
+        self._transport.write(_PART_HEADER.pack(flags | len(part) + 4, number) + part)
+        self._long_bytes -= len(part)
+        return rest
+
+    async def drain(self, seconds: float) -> None:
+        """Wait until the system has taken what was written, but no longer than some seconds."""
+        self._flush()
+        deadline = self._loop.time() + seconds
+        while self.open and self._transport is not None and self._transport.get_write_buffer_size():
+            if self._loop.time() >= deadline:
+                self.abort("it does not read; casts to it may be lost")
+            await asyncio.sleep(0.005)
 
     def pause_writing(self) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
