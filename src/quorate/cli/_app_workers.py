@@ -1,6 +1,6 @@
 """The processes of ``quorate app run``: a worker, and a supervisor of several workers.
 
-This file also imports the app from its module. app.py has the options of the command.
+This file also imports the app from its module. _app_run.py has the options of the command.
 """
 
 from __future__ import annotations

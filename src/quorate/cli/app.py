@@ -7,25 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import os
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from quorate import aio
 from quorate.cli._app_jobs import jobs
+from quorate.cli._app_run import run
 from quorate.cli._client import client_options
-from quorate.cli._logs import begin
 from quorate.cli._output import aligned, console, fitted, print_json, utc_time, visible
-from quorate.cli._parent_watch import die_with_parent
-from quorate.cli._up_home import DIRECTORY, Home, running_url
 from quorate.cli.app_transfer import TRANSFER_COMMANDS
-from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
@@ -50,84 +44,7 @@ def app() -> None:
         raise ConfigError(f"quorate app needs {missing.name}: pip install msgspec cronsim") from None
 
 
-@app.command()
-@click.argument("target", metavar="MODULE:APP")
-@click.option(
-    "--url", envvar=VARIABLE, metavar="URL",
-    help="quorate://host:port,host:port.  [default: QUORATE_URL, or a cluster on this machine]",
-)  # fmt: skip
-@click.option(
-    "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
-    help="Number of processes. Processes that exit are restarted.",
-)  # fmt: skip
-@click.option("--reload", is_flag=True, help="Restart when a Python file below this directory changes.")
-@click.option(
-    "--name",
-    default="",
-    help="Name of the worker; several workers get numbered names.  [default: host name and number]",
-)
-@click.option(
-    "--listen", metavar="HOST:PORT", help="Address where the worker listens; several workers use consecutive ports."
-)
-@click.option(
-    "--advertise",
-    metavar="HOST[:PORT]",
-    help="Address where other workers reach this one, if it differs from --listen.",
-)
-@click.option("--zone", help="Zone of this machine. The keys of a failed zone are spread over the others.")
-@click.option("--label", "labels", multiple=True, help="Label that components can require. Can be repeated.")
-@click.option(
-    "--store", metavar="URL",
-    help="Where state lives: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
-)  # fmt: skip
-@click.option("--parent", type=int, hidden=True)
-def run(
-    target: str,
-    url: str | None,
-    workers: int,
-    reload: bool,
-    name: str,
-    listen: str | None,
-    advertise: str | None,
-    zone: str | None,
-    labels: tuple[str, ...],
-    store: str | None,
-    parent: int | None,
-) -> None:
-    """Run workers of the app APP in MODULE.
-
-    SIGTERM and Ctrl-C let them hand their keys over to other workers, and then end.
-
-    Without a URL it uses the cluster of `quorate up` in this directory, or starts one itself in the same way.
-
-    Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option cannot be used.
-    """
-    from quorate.cli._app_workers import Settings, load, run_worker, supervise, worker_command
-
-    if parent is not None:
-        die_with_parent(parent)
-    if store is not None:  # other processes inherit it this way, so their command lines show no password
-        os.environ["QUORATE_APP_STORE"] = store
-    begin(sys.stderr, level="info", form="text")
-    if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
-        raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
-    settings = Settings(target, url or running_url(), name, listen, advertise, zone, labels)
-    if settings.url is None:
-        from quorate.cli.up import run_cluster
-
-        load(target)  # a mistake is told before a cluster starts
-        more = [f"--workers={workers}", *(["--reload"] if reload else [])]
-        try:
-            home = Home(Path(DIRECTORY), nodes=None, port=None)
-        except ConfigError as error:
-            raise ConfigError(
-                f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
-            ) from None
-        code = run_cluster(tuple(worker_command(settings, *more)), home, (), False, keeps=True)
-        raise SystemExit(0 if code == 130 else code)  # Ctrl-C is how it ends
-    if workers > 1 or reload:
-        raise SystemExit(supervise(settings, workers, reload=reload))
-    run_worker(settings)
+app.add_command(run)
 
 
 @app.command()
