@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import re
 import socket
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import timedelta
 from typing import Any, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.jobs.component import Job, Record, create_job, define_jobs
@@ -16,6 +18,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware
 from quorate.app.model.methods import Method, cast
+from quorate.app.model.resources import Lifespan, Provided
 from quorate.app.model.slots import Declaration
 from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import replace_certificate
@@ -70,6 +73,7 @@ class App:
         self.definitions: dict[str, Definition] = {}
         self.subscriptions: list[Subscription] = []
         self.jobs: dict[str, Job] = {}
+        self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._declarer = Declarer(name, self.extensions, lambda: self.running.runtime)
         self._running: list[Running] = []
@@ -88,6 +92,7 @@ class App:
     def sharded(
         self,
         *,
+        name: str | None = None,
         slots: int = 256,
         passivate: Duration = 600.0,
         state: StateMode = "store",
@@ -99,6 +104,7 @@ class App:
         self,
         cls: Any = None,
         *,
+        name: str | None = None,
         slots: int = 256,
         passivate: Duration = 600.0,
         state: StateMode = "store",
@@ -109,6 +115,7 @@ class App:
         """Declare a component with one activation for each key. Its keys are spread over ``slots``, and workers own
         slots.
 
+        * ``name``: the name under which state is stored and calls are sent; by default that of the class.
         * ``slots``: a few times the highest number of workers that you expect. It cannot be changed later.
         * ``passivate``: seconds after which an idle key is deactivated.
         * ``state``: "store" keeps ``self.state`` in the app's store, and "memory" in the worker; "own" has none.
@@ -124,7 +131,7 @@ class App:
         def decorate(cls: C) -> C:
             self._define(
                 Definition(
-                    self._declarer, cls, Declaration("sharded", slots), passivate=passivate, state=state,
+                    self._declarer, cls, Declaration("sharded", slots), name=name, passivate=passivate, state=state,
                     max_active=max_active, where=check_labels(where), pipeline=pipeline,
                 )
             )  # fmt: skip
@@ -135,25 +142,25 @@ class App:
     @overload
     def singleton(self, cls: C, /) -> C: ...
     @overload
-    def singleton(self) -> Callable[[C], C]: ...
-    def singleton(self, cls: Any = None) -> Any:
+    def singleton(self, *, name: str | None = None) -> Callable[[C], C]: ...
+    def singleton(self, cls: Any = None, *, name: str | None = None) -> Any:
         """Declare a component with one activation in the whole app."""
         if cls is None:
-            return self.singleton
-        self._define(Definition(self._declarer, cls, Declaration("singleton")))
+            return functools.partial(self.singleton, name=name)
+        self._define(Definition(self._declarer, cls, Declaration("singleton"), name=name))
         return cls
 
     @overload
     def daemon(self, cls: C, /) -> C: ...
     @overload
-    def daemon(self, *, per: Literal["node", "worker"] = "node") -> Callable[[C], C]: ...
-    def daemon(self, cls: Any = None, *, per: Literal["node", "worker"] = "node") -> Any:
+    def daemon(self, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Callable[[C], C]: ...
+    def daemon(self, cls: Any = None, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Any:
         """Declare a component with one activation on each node, or in each worker."""
         if per not in ("node", "worker"):
             raise ConfigError(f"invalid per={per!r}: expected 'node' or 'worker'")
 
         def decorate(cls: C) -> C:
-            self._define(Definition(self._declarer, cls, Declaration(f"daemon per {per}")))
+            self._define(Definition(self._declarer, cls, Declaration(f"daemon per {per}"), name=name))
             return cls
 
         return decorate if cls is None else decorate(cls)
@@ -162,6 +169,15 @@ class App:
         """Declare an exception that reaches callers as itself, with its attributes. Workers do not log it."""
         self.extensions.exceptions.declare(cls)
         return cls
+
+    def lifespan(self, function: F, /) -> F:
+        """Declare a generator that opens the resources of each worker, yields them, and closes them afterwards.
+
+        It yields a dict by name or a list, as for ``provide=``. It starts before the worker joins, and ends after the
+        last ``on_deactivate``. If it raises, :meth:`run` raises CallFailed.
+        """
+        self.lifespans.append(Lifespan(function))
+        return function
 
     def middleware(self, function: M, /) -> M:
         """Declare ``async def function(call, proceed)``, which runs around calls, messages, reminders and jobs.
@@ -175,11 +191,13 @@ class App:
         self, topic: str
     ) -> Callable[[Callable[P, Coroutine[Any, Any, None]]], Callable[P, Coroutine[Any, Any, None]]]:
         """Declare a function that every worker calls with each value that is broadcast on a topic, or on all topics
-        with a prefix: ``@app.on("prices/*")``."""
+        with a prefix: ``@app.on("prices/*")``. Parameters after the first receive resources."""
 
         def decorate(function: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
             self.subscriptions.append(
-                Subscription(topic, Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec))
+                Subscription(
+                    topic, Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec, sent=1)
+                )
             )
             return function
 
@@ -261,9 +279,9 @@ class App:
         labels: Sequence[str] = (),
         listen: str | None = None,
         advertise: str | None = None,
-        provide: Iterable[object] = (),
-        ttl: float | None = None,
-        stop_seconds: float = 30.0,
+        provide: Provided = (),
+        ttl: Duration | None = None,
+        stop_seconds: Duration = 30.0,
         store: str | StateStore | None = None,
     ) -> Running:
         """Make this process a worker: ``async with app.run("quorate://h1:7400")``. The default URL is in QUORATE_URL.
@@ -275,7 +293,7 @@ class App:
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
           it is a different one. By default the worker listens at the address from which this machine reaches the
           cluster.
-        * ``provide``: objects that are assigned to the annotated attributes of components, by type.
+        * ``provide``: resources for components, jobs and subscriptions: a dict by name, or a list by type.
         * ``ttl``: seconds without contact after which the cluster gives the worker's slots to others. The default is 5,
           or the shortest lease that the service behind the URL accepts.
         * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots.
@@ -283,6 +301,8 @@ class App:
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
         worker = Worker(name, "", node or socket.gethostname(), zone, weight, check_labels(labels))
+        ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+        stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         return Running(
             self, target, worker=worker, listen=listen, advertise=advertise, provide=provide, ttl=ttl,
             stop_seconds=stop_seconds, store=store,

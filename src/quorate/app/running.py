@@ -8,7 +8,7 @@ import functools
 import os
 import signal
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final, Protocol, final
@@ -33,6 +33,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.formats import FormatGuard
@@ -67,6 +68,7 @@ class Blueprint(Protocol):
     definitions: dict[str, Definition]
     subscriptions: list[Subscription]
     jobs: dict[str, Job]
+    lifespans: list[Lifespan]
     _running: list[Running]
 
 
@@ -82,7 +84,7 @@ class Running:
         worker: Worker | None,
         listen: str | None = None,
         advertise: str | None = None,
-        provide: Iterable[object] = (),
+        provide: Provided = (),
         ttl: float | None = None,
         stop_seconds: float = 30.0,
         store: str | StateStore | None = None,
@@ -90,13 +92,16 @@ class Running:
         self.app: Final = app
         self.process: Final = os.getpid()
         self.clock = Clock()
-        """A test may replace it before it enters."""
+        self.lifespans = app.lifespans
+        """A test may replace the clock and the lifespans before it enters."""
         self._store = store
         self._target = target
         self._worker = worker
         self._listen = listen
         self._advertise = advertise
-        self._provided: Final = list(provide)
+        self.resources: Final = Resources()
+        self.resources.add(provide)
+        self._attributes: dict[Definition, dict[str, object]] = {}
         self._ttl = ttl
         self._stop_seconds = stop_seconds
         self._stack = contextlib.AsyncExitStack()
@@ -132,12 +137,21 @@ class Running:
                 f"the app {self.app.name} does not run in this process any more: call at() again inside `async with "
                 "app.run(...)` or `async with app.connect(...)`",
             )
+            # Hooks may use the app while the worker starts and stops. Other code prefers the last of the list.
+            self.app._running.insert(0, self)
+            stack.callback(self.app._running.remove, self)
             if self._worker is not None:
+                for lifespan in self.lifespans:
+                    await lifespan.enter(self.resources, stack)
                 await self._serve(self._worker, secret, peers, stack)
             self.app._running.append(self)
-            stack.callback(self.app._running.remove, self)
+            stack.callback(self._step_back)
+            self.app._running.remove(self)
             self._stack = stack.pop_all()
         return self
+
+    def _step_back(self) -> None:
+        self.app._running[:] = [self, *(running for running in self.app._running if running is not self)]
 
     async def _connect(self, stack: contextlib.AsyncExitStack) -> aio.Client:
         if isinstance(self._target, aio.Client):
@@ -180,11 +194,10 @@ class Running:
         self.host = host = Host(definitions, facilities, storage, self.caller, self.provide)
         if self.app.jobs:
             self.scheduler = Scheduler(host, definitions["jobs"], self.app.jobs)
-            self._provided.append(self.scheduler)
+            self.resources.add({Scheduler: self.scheduler})
         for definition in definitions.values():
-            for name, kind in definition.dependencies.items():
-                self._provide_one(definition.name, name, kind)
-        topics = Topics(self.runtime, self.app.subscriptions)
+            self._attributes[definition] = self.resources.for_component(definition.cls)
+        topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
         loop = asyncio.get_running_loop()
         listen, advertise = self._listen, self._advertise
@@ -234,20 +247,12 @@ class Running:
         """The name of this worker; empty if this process is not a worker."""
         return "" if self.membership is None else self.membership.worker.name
 
-    # Dependencies
+    # Resources
 
     def provide(self, definition: Definition, component: Component[Any]) -> None:
         """Assign the provided objects to the annotated attributes of a new component."""
-        for name, kind in definition.dependencies.items():
-            setattr(component, name, self._provide_one(definition.name, name, kind))
-
-    def _provide_one(self, component: str, name: str, kind: type) -> object:
-        for candidate in self._provided:
-            if isinstance(candidate, kind):
-                return candidate
-        raise ConfigError(
-            f"{component}.{name} needs a {kind.__name__}, and none was provided: pass it as app.run(provide=[...])"
-        )
+        for name, resource in self._attributes[definition].items():
+            setattr(component, name, resource)
 
     # For the program
 

@@ -13,6 +13,7 @@ from quorate.app.hosting.standalone import run_standalone
 from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.methods import Method
+from quorate.app.model.resources import Resources
 from quorate.app.model.topics import Subscription, matches
 from quorate.app.transport.wire import Publish
 from quorate.errors import Overloaded
@@ -29,7 +30,9 @@ HANDLE_SECONDS: Final = 60.0
 class Topics:
     """The subscriptions of one worker, with their queues."""
 
-    def __init__(self, runtime: Runtime, subscriptions: list[Subscription]) -> None:
+    def __init__(self, runtime: Runtime, subscriptions: list[Subscription], resources: Resources) -> None:
+        methods = [subscription.method for subscription in subscriptions]
+        self._resources = {method: resources.for_function(method.function, method.shown, skip=1) for method in methods}
         self._runtime = runtime
         self._queues: dict[Subscription, asyncio.Queue[Publish]] = {
             subscription: asyncio.Queue(QUEUE_MAX) for subscription in subscriptions
@@ -56,9 +59,9 @@ class Topics:
         while True:
             message = await queue.get()
             call = CallInfo("broadcast", "", message.topic, method.name, message.headers or {})
-            function = functools.partial(_call, method, message)
+            function = functools.partial(_call, method, message, self._resources[method])
             await run_standalone(self._runtime, call, f"{method.shown} for {message.topic!r}", function, HANDLE_SECONDS)
 
 
-async def _call(method: Method, message: Publish) -> None:
-    await method.function(*method.decode_arguments(message.value))
+async def _call(method: Method, message: Publish, resources: dict[str, object]) -> None:
+    await method.function(*method.decode_arguments(message.value), **resources)

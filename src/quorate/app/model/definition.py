@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import datetime
-import decimal
-import enum
 import inspect
 import logging
-import uuid
+import re
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, get_args, get_origin
 
@@ -27,15 +24,6 @@ StateMode: TypeAlias = Literal["memory", "store", "own"]
 """Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
 
 KEY_BYTES_MAX: Final = 1024
-_VALUES: Final = (
-    msgspec.Struct,
-    datetime.date,
-    datetime.time,
-    datetime.timedelta,
-    decimal.Decimal,
-    enum.Enum,
-    uuid.UUID,
-)
 
 _log = logging.getLogger("quorate.app")
 
@@ -58,6 +46,7 @@ class Definition:
         cls: type[Component[Any]],
         declaration: Declaration,
         *,
+        name: str | None = None,
         passivate: Duration = 600.0,
         state: StateMode = "store",
         max_active: int = 100_000,
@@ -68,9 +57,11 @@ class Definition:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
             raise ConfigError(f"{cls!r} is not a component: derive the class from Component[str] or another key type")
         _check_hooks(cls)
+        if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w-]{1,100}", name)):
+            raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
         self.app: Final = app
         self.cls: Final = cls
-        self.name: Final = cls.__name__
+        self.name: Final = name or cls.__name__
         self.declaration: Final = declaration
         self.passivate: Final = to_seconds(passivate, "passivate")
         self.state: Final = state
@@ -89,7 +80,6 @@ class Definition:
         self.is_always_active: Final = declaration.kind != "sharded"
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None
-        self._dependencies: dict[str, type] | None = None
         self._warnings: set[str] = set()
 
     def warn_once(self, text: str) -> None:
@@ -115,25 +105,6 @@ class Definition:
                     )
             self._methods = methods
         return self._methods
-
-    @property
-    def dependencies(self) -> dict[str, type]:
-        """The attributes that ``provide=`` fills: annotated with a class of the program, and without a default."""
-        if self._dependencies is None:
-            dependencies: dict[str, type] = {}
-            for base in self.cls.__mro__:
-                if base is Component:
-                    break
-                try:
-                    annotations = inspect.get_annotations(base, eval_str=True)
-                except NameError as error:
-                    raise ConfigError(f"{self.name}: an annotation cannot be resolved: {error}") from None
-                for name, kind in annotations.items():
-                    is_value = not isinstance(kind, type) or kind.__module__ == "builtins" or issubclass(kind, _VALUES)
-                    if not is_value and not hasattr(self.cls, name):
-                        dependencies.setdefault(name, kind)
-            self._dependencies = dependencies
-        return self._dependencies
 
     def offer(self) -> Offer:
         """Return what a worker announces about this component."""

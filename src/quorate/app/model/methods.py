@@ -11,6 +11,7 @@ import functools
 import inspect
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine
+from types import SimpleNamespace
 from typing import (
     Any,
     Final,
@@ -151,14 +152,27 @@ def get_mark(function: object) -> Mark | None:
     return mark
 
 
+def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any]:
+    """Resolve some annotations of a function. The types of resources may exist only for type checkers."""
+    chosen = {name: hint for name, hint in inspect.get_annotations(function).items() if name in names}
+    if len(chosen) == len(inspect.get_annotations(function)):
+        return get_type_hints(function)
+    return get_type_hints(SimpleNamespace(__annotations__=chosen), inspect.unwrap(function).__globals__)
+
+
 _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 
 
 @final
 class Method:
-    """A marked method, as both the caller and the worker use it."""
+    """A marked method, as both the caller and the worker use it.
 
-    def __init__(self, component: str, name: str, function: Callable[..., Any], codec: Codec) -> None:
+    Callers send the first ``sent`` parameters, or all of them. The others receive resources.
+    """
+
+    def __init__(
+        self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None
+    ) -> None:
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
         self.component: Final = component
@@ -175,7 +189,7 @@ class Method:
         self.path: Final = f"{component}.{name}"
         self.shown: Final = f"{self.path}()"
         parameters = list(inspect.signature(function).parameters.values())
-        self._parameters: Final = parameters[1:] if parameters and parameters[0].name == "self" else parameters
+        self._parameters: Final = (parameters[1:] if parameters and parameters[0].name == "self" else parameters)[:sent]
         for parameter in self._parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
@@ -184,7 +198,7 @@ class Method:
             parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY
         ]
         try:
-            hints = self._types = get_type_hints(function)
+            hints = self._types = _type_hints(function, [*self._names, "return"])
             fields: list[Any] = [
                 self._field(parameter, hints.get(parameter.name, Any)) for parameter in self._parameters
             ]

@@ -1,0 +1,218 @@
+"""Resources: objects of a worker, such as connection pools, for its components, jobs and subscriptions.
+
+Annotations say what is needed. A resource that is provided under the same name comes first, and its type is not
+checked, so that a test can pass a fake. Otherwise the annotated class selects it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import decimal
+import dis
+import enum
+import inspect
+import logging
+import sys
+import types
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias, Union, final, get_args, get_origin
+
+import msgspec
+
+from quorate.app.model.component import Component
+from quorate.errors import CallFailed, ConfigError
+
+__all__ = ["Lifespan", "Provided", "Resources"]
+
+Provided: TypeAlias = Mapping[Any, object] | Iterable[object]
+"""A dict of resources by name or by class, or a list of resources that are found by their own types."""
+
+_VALUES: Final = (
+    msgspec.Struct, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, enum.Enum, uuid.UUID,
+)  # fmt: skip
+"""An attribute of such a type holds data, so no resource is missing if there is none for it."""
+
+_log = logging.getLogger("quorate.app")
+
+
+class _Need(NamedTuple):
+    """An attribute or a parameter. Without ``cls``, only its name can select a resource."""
+
+    name: str
+    cls: type | None
+    is_required: bool
+
+
+@final
+class Resources:
+    """The resources of one worker."""
+
+    def __init__(self) -> None:
+        self._keyed: dict[str | type, object] = {}
+        self._listed: list[object] = []
+
+    def add(self, provided: Provided, source: str = "provide=") -> None:
+        """Add resources. Those that were added earlier take precedence."""
+        if isinstance(provided, Mapping) and all(isinstance(key, (str, type)) for key in provided):
+            self._keyed = {**provided, **self._keyed}
+        elif isinstance(provided, Iterable) and not isinstance(provided, (str, bytes, Mapping)):
+            self._listed += provided
+        else:
+            raise ConfigError(
+                f"invalid resources of type {type(provided).__name__} from {source}: expected a dict by name, such as "
+                "{'pool': pool}, or a list"
+            )
+
+    def for_component(self, cls: type[Component[Any]]) -> dict[str, object]:
+        """Return the resources for the annotated attributes of a class. Raises ConfigError."""
+        return self._select(f"{cls.__name__}.", _attributes(cls))
+
+    def for_function(self, function: Callable[..., Any], where: str, *, skip: int = 0) -> dict[str, object]:
+        """Return keyword arguments for the parameters after the first ``skip``. Raises ConfigError."""
+        namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
+        needs = []
+        for parameter in list(inspect.signature(function).parameters.values())[skip:]:
+            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                is_required = parameter.default is parameter.empty
+                cls = _class_of(_resolve(parameter.annotation, namespace)) if is_required else None
+                needs.append(_Need(parameter.name, cls, is_required))
+        return self._select(f"{where}: the parameter ", needs)
+
+    def _select(self, prefix: str, needs: Iterable[_Need]) -> dict[str, object]:
+        selected: dict[str, object] = {}
+        first_names: dict[type, str] = {}
+        for name, cls, is_required in needs:
+            if name in self._keyed:
+                selected[name] = self._keyed[name]
+            elif cls is not None and (candidates := self._candidates(cls)):
+                selected[name] = candidates[0]
+                first = first_names.setdefault(cls, name) if is_required else name
+                if first != name:
+                    text = (
+                        f"{prefix}{first} and {name} both get the first {cls.__name__}: provide them by name, as in "
+                        f"{{{first!r}: ..., {name!r}: ...}}"
+                    )
+                    if len(candidates) > 1:
+                        raise ConfigError(text)
+                    _log.warning("%s", text)
+            elif is_required:
+                names = ", ".join(key for key in self._keyed if isinstance(key, str))
+                raise ConfigError(
+                    f"{prefix}{name} needs a {'resource' if cls is None else cls.__name__}, and none was provided"
+                    f"{names and f' under that name (there are: {names})'}: yield {{{name!r}: ...}} from an "
+                    "@app.lifespan, or pass that as app.run(provide=...)"
+                )
+        return selected
+
+    def _candidates(self, cls: type) -> list[object]:
+        if cls in self._keyed:
+            return [self._keyed[cls]]
+        return [resource for resource in self._listed if _is_instance(resource, cls)]
+
+
+@final
+class Lifespan:
+    """A generator function that opens resources, yields them once, and closes them."""
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self._shown = f"the lifespan {getattr(function, '__name__', function)}()"
+        if inspect.isasyncgenfunction(function):
+            function = contextlib.asynccontextmanager(function)
+        elif inspect.isgeneratorfunction(function):
+            function = contextlib.contextmanager(function)
+        elif inspect.iscoroutinefunction(function) or not callable(function):
+            raise ConfigError(f"{self._shown} does not yield: write `yield {{'pool': pool}}` instead of `return`")
+        self._open = function
+
+    async def enter(self, resources: Resources, stack: contextlib.AsyncExitStack) -> None:
+        """Add the resources, and have ``stack`` close them. Both steps raise CallFailed if the function raises."""
+        own = contextlib.AsyncExitStack()  # the code after `yield` runs even if the worker fails to start
+
+        async def close() -> None:
+            with self._explained("while the worker stopped"):
+                await own.aclose()
+
+        with self._explained("so the worker did not start"):
+            manager = self._open()
+            is_async = hasattr(manager, "__aenter__")
+            provided = await own.enter_async_context(manager) if is_async else own.enter_context(manager)
+        stack.push_async_callback(close)
+        if provided is not None:
+            resources.add(provided, self._shown)
+
+    @contextlib.contextmanager
+    def _explained(self, when: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            name = type(error).__name__
+            raise CallFailed(f"{self._shown} failed, {when}: {name}: {error}", type=name, text=str(error)) from error
+
+
+def _attributes(component: type[Component[Any]]) -> Iterable[_Need]:
+    needs: dict[str, _Need] = {}
+    bases = component.__mro__[: component.__mro__.index(Component)]
+    members = [member for base in bases for member in vars(base).values() if inspect.isfunction(member)]
+    assigned = {name for member in members for name in _assigned(getattr(inspect.unwrap(member), "__code__", None))}
+    for base in reversed(bases):
+        namespace = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **vars(base)}
+        for name, written in _annotations(base).items():
+            annotation = _resolve(written, namespace)
+            cls = _class_of(annotation)
+            if hasattr(component, name) or (cls and (cls.__module__ == "builtins" or issubclass(cls, _VALUES))):
+                needs[name] = _Need(name, None, False)
+            else:
+                is_required = isinstance(annotation, str) or (cls is not None and cls is annotation)
+                needs[name] = _Need(name, cls, is_required and name not in assigned)
+    return [need for name, need in needs.items() if name not in _annotations(Component)]
+
+
+def _annotations(cls: type) -> dict[str, Any]:
+    try:
+        return inspect.get_annotations(cls)
+    except NameError:  # Python 3.14 evaluates them now, and one is imported only for type checkers
+        if sys.version_info >= (3, 14):
+            import annotationlib
+
+            return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+        raise
+
+
+def _assigned(code: object) -> Iterator[str]:
+    """Yield the names of the attributes that a function assigns, also in its inner functions."""
+    if isinstance(code, types.CodeType):
+        yield from (step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
+        for constant in code.co_consts:
+            yield from _assigned(constant)
+
+
+def _resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
+    """Evaluate a postponed annotation. It stays text if only type checkers understand it."""
+    if isinstance(annotation, str):
+        for text in annotation, annotation.partition("[")[0]:  # a class may be generic only in its stubs
+            with contextlib.suppress(NameError, AttributeError, TypeError, SyntaxError):
+                return eval(text, namespace)
+    return annotation
+
+
+def _class_of(annotation: Any) -> type | None:
+    """Return ``Pool`` for ``Pool``, ``Pool[Row]``, ``Pool | None`` and ``Annotated[Pool, ...]``."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _class_of(arguments[0])
+    if origin in (Union, types.UnionType):
+        members = [member for member in arguments if member is not types.NoneType]
+        return _class_of(members[0]) if len(members) == 1 else None
+    cls = origin or annotation
+    return cls if isinstance(cls, type) and annotation not in (Any, inspect.Parameter.empty) else None
+
+
+def _is_instance(resource: object, cls: type) -> bool:
+    with contextlib.suppress(TypeError):  # a Protocol that is not runtime_checkable, or a TypedDict
+        return isinstance(resource, cls)
+    protocols = [base for base in cls.__mro__ if getattr(base, "_is_protocol", False)]
+    names = {name for base in protocols for name in (*vars(base), *_annotations(base))}
+    members = [name for name in names if not name.startswith("_") or name == "__call__"]
+    return bool(members) and all(hasattr(resource, name) for name in members)
