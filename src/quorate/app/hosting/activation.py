@@ -85,7 +85,7 @@ class Activation(Turns):
         return component.on_activate()
 
     def _open(self, hook: str, error: QuorateError | None) -> None:
-        if self.owned.closing:
+        if self.owned.closing and self.ending is not None:
             self._needs_hook &= error is None
         elif error is None and self.ending is None:
             self.facilities.problems.remove(self.owned, self.key, hook)

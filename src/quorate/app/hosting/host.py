@@ -15,6 +15,7 @@ import functools
 import heapq
 import itertools
 import logging
+import math
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -133,7 +134,7 @@ class Host:
                 raise self.moved_error(incoming)
             self._park(slot_id, incoming)  # the caller has seen the claim before this worker did
             return
-        if owned.closing:
+        if owned.closing and len(call.chain) < owned.nested_from:
             if not owned.is_moving:
                 raise self.moved_error(incoming)
             self._park(slot_id, incoming)
@@ -364,20 +365,42 @@ class Host:
         """
         owned.closing, owned.is_moving = True, reason == "moved"
         self.agenda.disown(owned)
-        for activation in list(owned.activations.values()):
-            self._deactivate(activation, reason, time.monotonic() + seconds)
-            self._serve_again(activation.take_waiting())
-            if reason == "lost":
-                activation.state.refusal = activation.moved()
-                activation.interrupt(activation.moved())
+        deadline = time.monotonic() + seconds
+        self._deactivate_all(owned, reason, deadline)
         if owned.activations:
-            return self.facilities.tasks.start(self._wait_until_closed(owned, seconds))
+            return self.facilities.tasks.start(self._wait_until_closed(owned, reason, deadline))
         closed = self.facilities.tasks.loop.create_future()
         closed.set_result(None)
         return closed
 
-    async def _wait_until_closed(self, owned: OwnedSlot, seconds: float) -> None:
-        for timeout in seconds, 2 * CANCEL_SECONDS:
+    def _deactivate_all(self, owned: OwnedSlot, reason: str, deadline: float) -> None:
+        owned.nested_from = math.inf
+        for activation in list(owned.activations.values()):
+            self._deactivate(activation, reason, deadline)
+            self._serve_again(activation.take_waiting())
+            if reason == "lost":
+                activation.state.refusal = activation.moved()
+                activation.interrupt(activation.moved())
+
+    async def _serve_nested_calls(self, owned: OwnedSlot, deadline: float) -> None:
+        """Wait for the running calls of a closing slot, which may need other keys of it, or of another closing slot.
+
+        The slot serves only calls that are nested more deeply than its outermost running one. So no call waits for a
+        slot that waits for it, and new calls cannot keep the slot open.
+        """
+        while time.monotonic() < deadline and self.owned.get(owned.slot_id) is owned:
+            running = [invocation for activation in owned.activations.values() for invocation in activation.running()]
+            if not running:
+                return
+            depth = owned.nested_from = min(len(invocation.chain) for invocation in running)
+            self._serve_again(self._parked.pop(owned.slot_id, ()))
+            outermost = [invocation.task for invocation in running if len(invocation.chain) == depth]
+            await asyncio.wait(outermost, timeout=deadline - time.monotonic())
+
+    async def _wait_until_closed(self, owned: OwnedSlot, reason: str, deadline: float) -> None:
+        await self._serve_nested_calls(owned, deadline)
+        for timeout in deadline - time.monotonic(), 2 * CANCEL_SECONDS:
+            self._deactivate_all(owned, reason, deadline)
             if owned.activations:
                 await asyncio.wait([activation.ending for activation in owned.activations.values()], timeout=timeout)
             for activation in list(owned.activations.values()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterable
 from typing import Any, final
 
@@ -18,7 +19,17 @@ __all__ = ["OwnedSlot"]
 class OwnedSlot:
     """One ownership of a slot. If the worker claims the slot again, that is another object with another epoch."""
 
-    __slots__ = ("activations", "closing", "definition", "epoch", "is_moving", "running_jobs", "slot_id", "state")
+    __slots__ = (
+        "activations",
+        "closing",
+        "definition",
+        "epoch",
+        "is_moving",
+        "nested_from",
+        "running_jobs",
+        "slot_id",
+        "state",
+    )
 
     def __init__(
         self,
@@ -33,6 +44,8 @@ class OwnedSlot:
         self.epoch = epoch
         self.state = SlotState(storage, self.slot_id, epoch, functools.partial(written, self))
         self.closing = False
+        self.nested_from = math.inf
+        """While the slot is closing, it still serves calls that are nested at least this deeply."""
         self.is_moving = False
         """Whether another worker is taking the slot over."""
         self.activations: dict[bytes, Any] = {}

@@ -77,6 +77,10 @@ class Turns:
         """Whether an invocation runs or waits."""
         return bool(self._running or self.waiting or self._streams or self._uncommitted or not self.is_open)
 
+    def running(self) -> list[Invocation]:
+        """Return the calls, reads, reminders and timers that are running."""
+        return [invocation for invocation in self._running if invocation.kind != "hook"]
+
     # Waiting
 
     def receive(self, invocation: Invocation, eager: bool = False) -> None:

@@ -19,13 +19,14 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.slots import SlotId
 from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
-from quorate.app.state.store import Address, Commit, Entry, Kind, StateStore
+from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, QuorateError
 
 __all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage", "TooLarge"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
+RECHECK_SECONDS: Final = 0.1
 CACHED_MAX: Final = 64
 CACHED_BYTES_MAX: Final = 1024
 """A key remembers this many of the messages and receipts that it wrote, each up to this size."""
@@ -353,9 +354,11 @@ class KeyState:
         discarded, self.queue = self.queue, []
         self.failures += 1
         self.is_loaded, self._cache = False, None
-        if isinstance(error, Indeterminate):
-            self._in_doubt = True
-            self.slot.written(self.address.key, batch.entries.values(), False)
+        self._in_doubt = isinstance(error, Indeterminate)
+        # These entries have to be looked at: they may be stored, or a chore has seen their pending deletion.
+        soon = self.slot.storage.clock.now() + RECHECK_SECONDS
+        names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
+        self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)
         for callback in batch.callbacks:
             callback(error)
         for later in discarded:
