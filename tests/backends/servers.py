@@ -128,7 +128,7 @@ def _go(folder: Path, module: str, version: str, program: str) -> None:
 # The services
 
 
-def _ask(member: Member, path: str, body: bytes | None = None) -> Any:
+def _ask(member: Member, path: str, body: bytes | None = None, method: str = "POST") -> Any:
     """Return the answer of a server over HTTP, or None if it does not answer yet."""
     cluster, port = member.cluster, member.ports[0]
     line: http.client.HTTPConnection
@@ -137,7 +137,7 @@ def _ask(member: Member, path: str, body: bytes | None = None) -> Any:
     else:
         line = http.client.HTTPSConnection("127.0.0.1", port, timeout=1.0, context=cluster.tls.context())
     try:
-        line.request("GET" if body is None else "POST", path, body, cluster.headers)
+        line.request("GET" if body is None else method, path, body, cluster.headers)
         answer = line.getresponse()
         return json.loads(answer.read()) if answer.status == 200 else None
     except (OSError, http.client.HTTPException, ValueError):
@@ -164,6 +164,10 @@ class Service:
 
     def leads(self, member: Member) -> bool | None:
         """Return whether a member leads, or None if it has no leader or does not answer."""
+        raise NotImplementedError
+
+    def serves(self, front: Member) -> bool:
+        """Return whether a proxy or client agent is ready."""
         raise NotImplementedError
 
 
@@ -238,6 +242,16 @@ class Etcd(Service):
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
+        if member in cluster.fronts:
+            endpoints = ",".join(server.address for server in cluster.members)
+            return [
+                f"{home}/etcd",
+                "grpc-proxy",
+                "start",
+                f"--endpoints={endpoints}",
+                f"--listen-addr={member.address}",
+                f"--advertise-client-url={member.address}",
+            ]
         client = f"http{'s' if cluster.tls else ''}://127.0.0.1:{member.ports[0]}"
         peer = f"http://127.0.0.1:{member.ports[1]}"
         settings = {
@@ -261,6 +275,9 @@ class Etcd(Service):
         if not status or status.get("leader", "0") == "0":
             return None
         return bool(status["leader"] == status["header"]["member_id"])
+
+    def serves(self, front: Member) -> bool:
+        return _ask(front, "/health") is not None
 
 
 class Consul(Service):
@@ -300,6 +317,8 @@ class Consul(Service):
         }
         if cluster.tls:
             settings |= {"cert_file": str(cluster.tls.certificate), "key_file": str(cluster.tls.key)}
+        if member in cluster.fronts:
+            settings |= {"server": False, "bootstrap_expect": 0}
         (member.folder / "consul.json").write_text(json.dumps({**settings, **cluster.settings}))
         return [f"{home}/consul", "agent", "-config-file", str(member.folder / "consul.json")]
 
@@ -309,6 +328,9 @@ class Consul(Service):
         if not leader or not _ask(member, "/v1/catalog/nodes?consistent"):
             return None
         return bool(leader == f"127.0.0.1:{member.ports[1]}")
+
+    def serves(self, front: Member) -> bool:
+        return _ask(front, f"/v1/catalog/node/m{front.index}") is not None
 
 
 SERVICES: Mapping[str, Service] = {
@@ -477,6 +499,7 @@ class Cluster:
         self.folder = Path(tempfile.mkdtemp(prefix=f"quorate-{name}-"))
         self.tls = Tls(self.folder) if tls else None
         self.members: list[Member] = []
+        self.fronts: list[Member] = []  # proxies and client agents
         for index in range(members):
             self.members.append(Member(self, index))
 
@@ -505,8 +528,28 @@ class Cluster:
             time.sleep(0.05)
         raise RuntimeError(f"{self.name} has no leader after {PATIENCE:g} s:\n{self.members[0].last_words()}")
 
+    def add_front(self) -> Member:
+        """Start `etcd grpc-proxy` or a client agent of Consul, and wait until it is ready."""
+        front = Member(self, len(self.members) + len(self.fronts))
+        self.fronts.append(front)
+        front.start()
+        deadline = time.monotonic() + PATIENCE
+        while not self.service.serves(front):
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the front of {self.name} is not ready after {PATIENCE:g} s:\n{front.last_words()}")
+            time.sleep(0.05)
+        return front
+
+    def remove_front(self, front: Member) -> None:
+        """Kill a front. An agent is also forced to leave and deregistered, which ends its sessions at once."""
+        front.kill()
+        if isinstance(self.service, Consul):
+            leader, node = self.leader(), f"m{front.index}"
+            _ask(leader, "/v1/catalog/deregister", json.dumps({"Node": node}).encode(), "PUT")
+            _ask(leader, f"/v1/agent/force-leave/{node}", b"", "PUT")
+
     def close(self) -> None:
-        for member in self.members:
+        for member in [*self.fronts, *self.members]:
             member.close()
         shutil.rmtree(self.folder, ignore_errors=True)
 

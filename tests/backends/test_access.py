@@ -98,6 +98,19 @@ def test_consul_reads_token_and_authority_from_the_url(consul: Cluster) -> None:
     use(with_options(consul, f":{TOKEN}@", ca=consul.tls.authority))
 
 
+def test_credentials_and_certificates_come_from_the_environment(etcd, consul, monkeypatch, tmp_path) -> None:
+    monkeypatch.setenv("ETCDCTL_USER", "anna:a:b@c/d")
+    monkeypatch.setenv("ETCDCTL_CACERT", str(etcd.tls.authority))
+    use(f"{etcd.url}/app?timeout=30")
+    (tmp_path / "ca.pem").write_bytes(consul.tls.authority.read_bytes())
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
+    monkeypatch.setenv("CONSUL_CAPATH", str(tmp_path))
+    monkeypatch.setenv("CONSUL_TLS_SERVER_NAME", "localhost")
+    use(f"{consul.url}/app?timeout=30")
+    with pytest.raises(NoQuorum, match="mismatch"):
+        use(f"{consul.url}/app?timeout=2&server_name=server.dc1.consul")
+
+
 @pytest.mark.parametrize("credentials", ["", f":{TOKEN[:-1]}0@"])
 def test_consul_refuses_a_wrong_token_at_once(consul: Cluster, credentials: str) -> None:
     assert consul.tls is not None

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import socket
-import urllib.request
 from collections.abc import Callable
 
 import pytest
 
 import quorate
 from backends.servers import Cluster
+from backends.setups import put_directly
 from quorate.errors import ConfigError, LimitExceeded, NoQuorum
 
 SERVICES = ("etcd-3.6", "consul-1.8")
@@ -25,16 +23,6 @@ def cluster(request: pytest.FixtureRequest, shared_cluster: Callable[[str], Clus
 @pytest.fixture
 def url(cluster: Cluster, request: pytest.FixtureRequest) -> str:
     return f"{cluster.url}/{request.node.originalname}/?timeout=10"
-
-
-def put_directly(cluster: Cluster, key: str, value: bytes) -> None:
-    address = cluster.members[0].address
-    if cluster.name.startswith("etcd"):
-        body = {"key": base64.b64encode(key.encode()).decode(), "value": base64.b64encode(value).decode()}
-        request = urllib.request.Request(f"http://{address}/v3/kv/put", json.dumps(body).encode())
-    else:
-        request = urllib.request.Request(f"http://{address}/v1/kv/{key}", value, method="PUT")
-    urllib.request.urlopen(request, timeout=10).read()
 
 
 def test_version_with_defective_leases_is_refused(shared_cluster: Callable[[str], Cluster]) -> None:
@@ -90,7 +78,7 @@ def test_values_above_the_limit_are_refused(url: str) -> None:
 def test_data_of_other_programs_is_ignored(cluster: Cluster, url: str) -> None:
     namespace = "test_data_of_other_programs_is_ignored"
     for key in ("plain", ".quorate/backend/permits/lock/nonsense", ".quorate/backend/permits/lock/1.2.x", "lock"):
-        put_directly(cluster, f"{namespace}/{key}", b"\xff\0 of others")
+        put_directly(cluster, f"{namespace}/{key}", "\xff\0 of others")
     with quorate.connect(url) as client:
         assert [row.key for row in client.range()] == [b"lock", b"plain"]
         with client.lock("lock") as lock:
@@ -99,7 +87,7 @@ def test_data_of_other_programs_is_ignored(cluster: Cluster, url: str) -> None:
             client.increment("plain")
 
 
-@pytest.mark.parametrize("key", ["a//b", "/a", "a/../b", ".", "café/ü", "100%", "a b?c#d&e", "%2F", "a/"])
+@pytest.mark.parametrize("key", ["a//b", "/a", "a/../b", ".", "café/ü", "100%", "a b?c#d&e", "%2F", "a/", "a\0b"])
 def test_unusual_keys_are_stored_unchanged(url: str, key: str) -> None:
     with quorate.connect(url) as client:
         revision = client.put(key, b"1")

@@ -1,6 +1,7 @@
 """Load a real service while its servers are killed, paused and disconnected, and check the history afterwards.
 
     python tests/backends/torture.py etcd-3.6 --seconds 120 --seed 1
+    python tests/backends/torture.py consul-1.8 --fronts 2      through client agents, or `etcd grpc-proxy`
 
 The workloads and their checks are those of `quorate torture`. Every connection of a client goes through a proxy, which
 cuts, delays and breaks it. All clients run in this process. `test_faults.py` has clients in other processes.
@@ -19,8 +20,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import quorate
-from backends.conftest import SETTINGS
 from backends.servers import Cluster, Member
+from backends.setups import SETTINGS
 from quorate.testing.torture.checks import Report, judge
 from quorate.testing.torture.proxy import CLIENT, Network
 from quorate.testing.torture.record import Record
@@ -42,14 +43,19 @@ class Servers:
             settings = SETTINGS[name]  # with the timeouts of the other tests, busy members would lose their leader
         self.cluster = Cluster(name, members, settings=settings)
         self.network = network
-        self.fronts = {
+        self.addresses = {
             member.index: network.open(f"m{member.index}", member.index, member.address)
             for member in self.cluster.members
         }
 
     @property
     def url(self) -> str:
-        return f"{self.cluster.service.scheme}://{','.join(self.fronts.values())}"
+        return f"{self.cluster.service.scheme}://{','.join(self.addresses.values())}"
+
+    def through_front(self) -> str:
+        """Start a proxy or client agent of the service, and return a URL that has only its address."""
+        front = self.cluster.add_front()
+        return f"{self.cluster.service.scheme}://{self.network.open(f'm{front.index}', front.index, front.address)}"
 
     def pairs(self, member: Member) -> list[tuple[str, str]]:
         """Return both directions between clients and a member."""
@@ -58,7 +64,9 @@ class Servers:
     @contextlib.contextmanager
     def fault(self, kind: str, member: Member) -> Iterator[None]:
         """Cause a fault until the block ends."""
-        if kind.startswith("kill"):
+        if kind == "kill" and member in self.cluster.fronts:
+            self.cluster.remove_front(member)
+        elif kind.startswith("kill"):
             member.kill()
         elif kind.startswith("pause"):
             member.pause()
@@ -77,7 +85,9 @@ class Servers:
                 self.network.mend(self.pairs(member))
 
 
-def run(name: str, seconds: float, seed: int, workloads: list[str], faults: list[str], members: int = 3) -> Report:
+def run(
+    name: str, seconds: float, seed: int, workloads: list[str], faults: list[str], members: int = 3, fronts: int = 0
+) -> Report:
     """Torture a service and check the results of its clients."""
     dice = random.Random(seed)
     with (
@@ -87,12 +97,13 @@ def run(name: str, seconds: float, seed: int, workloads: list[str], faults: list
     ):
         servers = Servers(name, members, network)
         stack.enter_context(servers.cluster)
+        urls = [servers.through_front() for _ in range(fronts)] or [servers.url]
         works = [WORKLOADS[workload](Settings(seed)) for workload in workloads]
         users: list[tuple[Workload, User]] = []
         for work in works:
             for number in range(work.users):
                 timeout = TIMEOUTS[number % len(TIMEOUTS)]
-                client = stack.enter_context(quorate.connect(f"{servers.url}/torture/?timeout={timeout}"))
+                client = stack.enter_context(quorate.connect(f"{urls[number % len(urls)]}/torture/?timeout={timeout}"))
                 users.append((work, User(f"{work.name} {number + 1}", client, record, seed)))
         stopping = threading.Event()
         threads = [threading.Thread(target=_use, args=(work, user, record, stopping)) for work, user in users]
@@ -127,7 +138,7 @@ def _inject_faults(servers: Servers, record: Record, dice: random.Random, second
     while faults and time.monotonic() < end:
         kind = dice.choice(faults)
         leader = servers.cluster.leader()
-        member = leader if kind.endswith("leader") else dice.choice(servers.cluster.members)
+        member = leader if kind.endswith("leader") else dice.choice(servers.cluster.fronts or servers.cluster.members)
         number += 1
         record.add("fault", number=number, kind=kind, node=f"m{member.index}")
         with servers.fault(kind, member):
@@ -161,11 +172,12 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--members", type=int, default=3)
+    parser.add_argument("--fronts", type=int, default=0, help="proxies or client agents; each client uses one")
     parser.add_argument("--workloads", default="locks,elections,counters,queues", help="of " + ", ".join(WORKLOADS))
     parser.add_argument("--faults", default=",".join(FAULTS), help="or nothing")
     chosen = parser.parse_args()
     workloads, faults = chosen.workloads.split(","), [fault for fault in chosen.faults.split(",") if fault]
-    report = run(chosen.name, chosen.seconds, chosen.seed, workloads, faults, chosen.members)
+    report = run(chosen.name, chosen.seconds, chosen.seed, workloads, faults, chosen.members, chosen.fronts)
     print(show(report))
     return 0 if report else 1
 

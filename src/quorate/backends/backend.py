@@ -13,22 +13,25 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, final
+from urllib.parse import unquote_to_bytes
 
 from quorate.backends import permits
 from quorate.backends.client_session import ServiceSession, unanswered, weakly
-from quorate.backends.command import key_value
+from quorate.backends.command import decode, key_value
 from quorate.backends.history import Change, Mirror, key_events, permit_events
-from quorate.backends.reply import Reply
-from quorate.backends.service import REFUSED, Found, Service, Session
+from quorate.backends.reply import Reply, carry, settled
+from quorate.backends.service import OWN, REFUSED, Found, KeyReserved, NoSpace, Service, Session, Use
 from quorate.client.backend import ClientSession, Events, Member, Rows, State
 from quorate.client.background import BackgroundLoop, run_callback
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import prefix_end
 from quorate.client.native import own_label
+from quorate.engine.imports import lazy_import
 from quorate.engine.slot import Slot, Turn
 from quorate.errors import (
     Indeterminate,
+    LimitExceeded,
     NoQuorum,
     NotHappened,
     QuorateError,
@@ -48,13 +51,15 @@ _living: Final[weakref.WeakSet[ServiceBackend]] = weakref.WeakSet()
 
 TTL_SECONDS: Final = 10.0
 """The time to live of the shared session, through which a client writes everything without a session of its own."""
-OWN: Final = b".quorate/backend/"
-"""The prefix of this package's keys in a namespace. They are hidden from clients."""
 GOODBYE_SECONDS: Final = 1.0
 """How long closing a client waits for the end of its sessions."""
 FOLLOW_SECONDS: Final = 5.0
 """The minimum time that a request for changes waits for the first state."""
+LOAD_SECONDS: Final = 60.0
+"""The same while a service answers that needs a request for each key."""
 RETRY_SECONDS: Final = 0.02
+RESERVED_SECONDS: Final = 0.25
+"""The time between two attempts to take over a key or permit of a lost session. No event reports when it is free."""
 LAST_SECONDS: Final = 0.05
 """A request is repeated only if at least this much time is left."""
 IDLE_SECONDS: Final = 120.0
@@ -64,7 +69,8 @@ IDLE_SECONDS: Final = 120.0
 def _background() -> BackgroundLoop:
     """Return the loop for flows and timers. A program that gevent has patched can run only gevent's own loop."""
     if "gevent.monkey" in sys.modules:
-        from quorate.client import greenlets  # other programs need not import it
+        with lazy_import():
+            from quorate.client import greenlets  # other programs need not import it
 
         if greenlets.is_patched():
             # This is enough, because the locks of replies are patched too.
@@ -102,6 +108,7 @@ class ServiceBackend:
         self._closes = Slot(True)  # taken by the first call of close()
         self._turn = Turn()  # held while a shared session or watch is opened
         self._pools: dict[float, ServiceSession] = {}  # by ttl
+        self._readers: dict[float, ServiceSession] = {}
         # Open sessions by id. A session without other references ends.
         self._client_sessions: weakref.WeakValueDictionary[int, ServiceSession] = weakref.WeakValueDictionary()
         self._mirrors: dict[tuple[bytes, bytes, bool], tuple[Mirror, Callable[[], None]]] = {}
@@ -147,8 +154,8 @@ class ServiceBackend:
         if self._closed:
             raise Rejected("the client is closed")
 
-    def _new_session(self, ttl: float, label: str) -> ServiceSession:
-        client_session = ServiceSession(self, ttl, label or self._label)
+    def _new_session(self, ttl: float, label: str, use: Use) -> ServiceSession:
+        client_session = ServiceSession(self, ttl, label or self._label, use)
         self._client_sessions[client_session.id] = client_session
         return client_session
 
@@ -156,15 +163,28 @@ class ServiceBackend:
         return None
 
     def pooled(self, ttl: float) -> ServiceSession:
+        return self._from_pool(self._pools, ttl, Use.SHARED).activate()
+
+    @property
+    def _shared_ttl(self) -> float:
+        return max(TTL_SECONDS, self.service.least_ttl)
+
+    def _reader(self) -> ServiceSession:
+        """Return the session for reads and watches, which need no right to write."""
+        if self.service.reads_in_session:
+            return self._from_pool(self._pools, self._shared_ttl, Use.SHARED)
+        return self._from_pool(self._readers, TTL_SECONDS, Use.READING)
+
+    def _from_pool(self, pool: dict[float, ServiceSession], ttl: float, use: Use) -> ServiceSession:
         self._open()
-        client_session = self._pools.get(ttl)
+        client_session = pool.get(ttl)
         if client_session is not None and client_session.state in ("opening", "open"):
             return client_session
         with self._turn.taken(self._open):
             self._open()
-            client_session = self._pools.get(ttl)
+            client_session = pool.get(ttl)
             if client_session is None or client_session.state not in ("opening", "open"):
-                client_session = self._pools[ttl] = self._new_session(ttl, "")
+                client_session = pool[ttl] = self._new_session(ttl, "", use)
             return client_session
 
     def refusal(self, client_session: ClientSession) -> QuorateError | None:
@@ -176,9 +196,15 @@ class ServiceBackend:
             return error
         return None
 
+    def _lasting_refusal(self, shared: ServiceSession) -> QuorateError | None:
+        """Return why a shared session was refused, unless the next one may be accepted."""
+        refused = self.refusal(shared)
+        was_too_short = isinstance(refused, LimitExceeded) and shared.ttl < self._shared_ttl
+        return None if was_too_short or isinstance(refused, SessionLost) else refused
+
     def open_session(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
         self._open()
-        client_session = self._new_session(ttl, label)
+        client_session = self._new_session(ttl, label, Use.PRIVATE).activate()
         try:
             yield client_session.opening.within(timeout)
         except BaseException as error:
@@ -239,16 +265,22 @@ class ServiceBackend:
 
     def write(self, command: bytes, timeout: float, client_session: ClientSession | None = None) -> Flow[Result]:
         self._open()
-        if client_session is not None:
-            return Result.decode((yield client_session.submit(command, timeout))[1])
         deadline = time.monotonic() + timeout
         while True:
-            through = self.pooled(TTL_SECONDS)
+            through = client_session or (shared := self.pooled(self._shared_ttl))
             try:
                 return Result.decode((yield through.submit(command, max(deadline - time.monotonic(), 0.0)))[1])
+            except KeyReserved:
+                if deadline - time.monotonic() <= 2 * RESERVED_SECONDS:
+                    raise
+                yield Pause(RESERVED_SECONDS)  # here, so that other commands of the session need not wait
             except SessionLost as lost:
-                refused = self.refusal(through)
-                if refused is not None and not isinstance(refused, SessionLost):
+                if client_session is not None:
+                    raise
+                refused = self._lasting_refusal(shared)
+                if isinstance(refused, NoSpace) and decode(command).stores_nothing:
+                    return (yield from self._write_without_session(command, deadline))
+                if refused is not None:
                     raise refused from lost
                 # The caller did not choose this session, so SessionLost would be misleading.
                 if not isinstance(lost.outcome, NotHappened):
@@ -256,14 +288,24 @@ class ServiceBackend:
                 if deadline - time.monotonic() <= LAST_SECONDS:
                     raise NotHappened(f"the client's session was lost on the way: {lost}") from lost
 
+    def _write_without_session(self, command: bytes, deadline: float) -> Flow[Result]:
+        """Delete keys of a service that is too full to open a session."""
+        yield from self._asked(settled, deadline - time.monotonic())
+        running = carry(self._reader().execute(decode(command), deadline), self.at)
+        result: Result = yield running.within(deadline - time.monotonic())
+        return result
+
     def write_many(
         self, commands: Sequence[bytes], timeout: float, client_session: ClientSession | None = None
     ) -> Flow[list[bytes | QuorateError]]:
         self._open()
-        found: list[bytes | QuorateError] = yield (client_session or self.pooled(TTL_SECONDS)).submit_many(
-            list(commands), timeout
-        )
+        through = client_session or (shared := self.pooled(self._shared_ttl))
+        found: list[bytes | QuorateError] = yield through.submit_many(list(commands), timeout)
         if client_session is None:
+            if (refused := self._lasting_refusal(shared)) is not None:
+                return [refused] * len(found)
+            if isinstance(self.refusal(shared), LimitExceeded):  # the next session has a longer lease
+                return (yield from self.write_many(commands, timeout))
             for at, each in enumerate(found):
                 if isinstance(each, SessionLost):
                     kind = NotHappened if isinstance(each.outcome, NotHappened) else Indeterminate
@@ -275,19 +317,19 @@ class ServiceBackend:
     def copy(self) -> Reader | None:
         return None
 
-    def _asked(self, ask: Callable[[Session], Reply[Found]], timeout: float) -> Flow[Found]:
-        """Read through the shared session. Repeat the request if it fails, because reads have no effect."""
+    def _asked(self, ask: Callable[[Session], Reply[T]], timeout: float) -> Flow[T]:
+        """Send a read request. Repeat it if it fails, because reads have no effect."""
         deadline = time.monotonic() + timeout
         while True:
-            client_session = self.pooled(TTL_SECONDS)
+            client_session = self._reader()
             try:
-                session: Session = yield client_session.ready.within(max(deadline - time.monotonic(), 0.0))
-                found: Found = yield ask(session).within(max(deadline - time.monotonic(), 0.0))
+                session: Session = yield client_session.readable.within(max(deadline - time.monotonic(), 0.0))
+                found: T = yield ask(session).within(max(deadline - time.monotonic(), 0.0))
             except REFUSED:
                 raise
             except (SessionLost, NotHappened, Indeterminate) as error:
-                refused = self.refusal(client_session)
-                if refused is not None and not isinstance(refused, SessionLost):
+                refused = self._lasting_refusal(client_session)
+                if refused is not None and client_session.readable.error is not None:
                     raise refused from error
                 if deadline - time.monotonic() <= LAST_SECONDS:
                     raise NoQuorum(unanswered(f"{self._shown} did not answer in time", self.service)) from error
@@ -327,6 +369,8 @@ class ServiceBackend:
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False
     ) -> Flow[Rows]:
+        if not keys_only and (page := self.service.page_rows):
+            limit = min(limit or page, page)
         found = yield from self._range(start, end, limit, local, timeout, keys_only)
         return Rows([key_value(row) for row in found.rows], found.more, found.revision)
 
@@ -352,6 +396,15 @@ class ServiceBackend:
             lambda session: session.range(start, prefix_end(start), limit=0, fresh=True), timeout
         )
         return permits.permit_of(name, permits.entries_of(found.rows), limit)
+
+    def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
+        first = self._own + b"permits/"
+        found = yield from self._asked(
+            lambda session: session.range(first, prefix_end(first), limit=0, fresh=True, keys_only=True), timeout
+        )
+        directories = {row.key[len(first) :].partition(b"/")[0] for row in found.rows if permits.is_entry(row.key)}
+        names = sorted(self._root + unquote_to_bytes(directory) for directory in directories)
+        return [name for name in names if start <= name and (not end or name < end)][: limit or None]
 
     def acquisition(self, session: int, acquisition: int, timeout: float) -> Flow[Acquisition | None]:
         client_session = self._session_of(session)
@@ -387,7 +440,8 @@ class ServiceBackend:
         start = self.directory(place.name)
         while True:
             found = yield from client_session.range(start, prefix_end(start), deadline + LAST_SECONDS)
-            entries = permits.entries_of(found.rows, place.row.key)
+            rows = yield from permits.clear_lost(client_session, found.rows)
+            entries = permits.entries_of(rows, place.row.key)
             at = next((at for at, entry in enumerate(entries) if entry.row.key == place.row.key), None)
             if at is None:
                 return (yield from permits.standing(client_session, acquisition, deadline + LAST_SECONDS))
@@ -400,6 +454,9 @@ class ServiceBackend:
             if held or time.monotonic() >= deadline:
                 return permits.acquisition_of(entries[at], place.name, held)
             key = permits.obstacle_of(entries, at)
+            if any(entry.is_lost and key in (None, entry.row.key) for entry in entries[:at]):
+                yield Pause(max(min(RESERVED_SECONDS, deadline - time.monotonic()), 0.0))
+                continue
             change = Change(found.revision)
             span = (start, prefix_end(start)) if key is None else (key, key + b"\0")
             end = (yield client_session.ready).watch(*span, found.revision, change)
@@ -409,7 +466,7 @@ class ServiceBackend:
                 pass
             finally:
                 end()
-            if change.is_deletion and key is not None and at == 1 and entries[at].capacity == 1:
+            if key in change.deleted and at == 1 and entries[at].capacity == 1:
                 # Only the holder was before this entry, which now has the permit if it still exists.
                 (mine,) = (yield from client_session.get([place.row.key], deadline + LAST_SECONDS, stamped=False)).rows
                 if mine.exists:
@@ -421,9 +478,10 @@ class ServiceBackend:
         self._open()
         mirror = self._mirrors.get((start, end, permits), (None, None))[0]
         if mirror is None or mirror.over:
-            session: Session = yield self.pooled(TTL_SECONDS).ready.within(max(timeout, FOLLOW_SECONDS))
+            session: Session = yield from self._asked(settled, max(timeout, FOLLOW_SECONDS))
             mirror = self._follow(session, start, end, after, permits)
-        yield mirror.ready.within(max(timeout, FOLLOW_SECONDS))
+        is_loading = self.service.page_rows and self.reachable
+        yield mirror.ready.within(max(timeout, LOAD_SECONDS if is_loading else FOLLOW_SECONDS))
         found: Events = yield mirror.ask(after, timeout)
         return found
 
@@ -440,7 +498,8 @@ class ServiceBackend:
                 mirror = Mirror(directory, prefix_end(directory), permit_events(start), after)
                 stop = session.watch(directory, prefix_end(directory), after, mirror)
             else:
-                mirror = Mirror(start, end, key_events, after, self._own)
+                every_change = self.capabilities.watch == "every"
+                mirror = Mirror(start, end, key_events, after, self._own, every_change=every_change)
                 stop = session.watch(start, end, after, mirror)
             if not self._mirrors:
                 self.at(time.monotonic() + IDLE_SECONDS, weakly(self._tidy))
@@ -488,11 +547,11 @@ class ServiceBackend:
             stop()
             mirror.ended()
         self._mirrors.clear()
+        open_sessions = list(self._client_sessions.values())
         self._pools.clear()
+        self._readers.clear()
         deadline = time.monotonic() + GOODBYE_SECONDS
-        for ending in [
-            client_session.close(GOODBYE_SECONDS) for client_session in list(self._client_sessions.values())
-        ]:
+        for ending in [client_session.close(GOODBYE_SECONDS) for client_session in open_sessions]:
             with contextlib.suppress(QuorateError):
                 ending.wait(max(deadline - time.monotonic(), 0.0))
         self._client_sessions.clear()

@@ -5,7 +5,7 @@ needs, decides, and commits. It starts again if a row has changed in between.
 
 To run each command exactly once, the session owns a row, its *mark*, which every transaction expects and changes. After
 a lost answer, the mark shows whether the transaction was committed, and prevents it from being committed later. The
-mark also has the name of the client for operators.
+mark also has the name of the client for operators. A session that only reads is never *activated*, and has no mark.
 
 The local deadline ends the session in this process before the service ends it.
 """
@@ -26,9 +26,10 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate.backends import permits
 from quorate.backends.command import Command, Operation, Part, decode, encode_result
+from quorate.backends.deletion import delete_range
 from quorate.backends.interpreter import decide, needs_of
-from quorate.backends.reply import Reply, carry
-from quorate.backends.service import REFUSED, Committed, Found, Row, Service, Session, Write
+from quorate.backends.reply import Reply, carry, settled
+from quorate.backends.service import REFUSED, Committed, Found, NoSpace, Row, Service, Session, Use, Write
 from quorate.client.background import BackgroundLoop
 from quorate.client.flow import Flow, Pause
 from quorate.client.flow import seconds as seconds_of
@@ -112,16 +113,20 @@ class Request(Reply[tuple[int, bytes]]):
 class ServiceSession:
     """See :class:`quorate.client.backend.Session`."""
 
-    def __init__(self, backend: ServiceBackend, ttl: float, label: str) -> None:
+    def __init__(self, backend: ServiceBackend, ttl: float, label: str, use: Use) -> None:
         self.id: Final = next(_ids)
         self.state = "opening"
         self.loss: str | None = None
         self.opening: Final[Reply[tuple[int, bytes]]] = Reply()
-        self.ready: Final[Reply[Session]] = Reply()
+        self.readable: Final[Reply[Session]] = Reply()
+        self.ready: Final[Reply[Session]] = Reply()  # once it can write
         self.places: Final[dict[int, permits.Place]] = {}  # entries in permits, by acquisition
         self.backend: Final = backend
         self._ttl = ttl
         self._label = label
+        self._use = use
+        self._is_active = False
+        self._activated: Reply[None] = Reply()
         self._process = os.getpid()
         self._session: Session | None = None
         self._latest_deadline = math.inf  # the latest deadline, even if the session is renewed
@@ -133,6 +138,13 @@ class ServiceSession:
         self._number = 0
         # Ctrl-C may interrupt this thread, and other threads may share the session, so open it in the background.
         backend.background.call(lambda: carry(self._open(), backend.at).then(self._opened))
+
+    def activate(self) -> ServiceSession:
+        """Prepare the session for writes, and return it."""
+        if not self._is_active:
+            self.backend.background.call(lambda: self._activated.set(None))
+            self._is_active = True
+        return self
 
     # The interface for recipes
 
@@ -184,18 +196,24 @@ class ServiceSession:
 
     def close(self, timeout: float) -> Reply[None]:
         if self._closing is None:
-            self._closing = Reply(timeout)
+            closing = self._closing = Reply(timeout)
             if self.state == "lost":
-                self._closing.set(None)
-            else:
+                closing.set(None)
+            elif self._is_active:
                 self._start()
+            else:
+                self.state = "closed"
+                self.readable.fail(SessionLost("the session is closed"))
+                (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
         return self._closing
 
     # Opening and losing the session
 
     def _open(self) -> Flow[None]:
         try:
-            session: Session = yield self.backend.service.open(self._ttl, self._label, weakly(self._handle_event))
+            session: Session = yield self.backend.service.open(
+                self._ttl, self._label, weakly(self._handle_event), self._use
+            )
         except QuorateError as error:
             self.opening.fail(error)
             self.lose(str(error))
@@ -210,6 +228,9 @@ class ServiceSession:
         if self.state != "opening":  # it was closed in between
             session.close()
             return
+        self.backend.reachable = True
+        self.readable.set(session)
+        yield self._activated
         try:
             yield from self.commit([], [], math.inf)  # create the mark, which every later transaction expects
         except QuorateError as error:
@@ -255,6 +276,7 @@ class ServiceSession:
             request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been done")))
         self._refuse()
         over = SessionLost(f"the session was lost: {why}", outcome=NotHappened("nothing was sent"))
+        self.readable.fail(over)
         self.ready.fail(over)
         self.opening.fail(over)
         if self._closing is not None:
@@ -341,7 +363,7 @@ class ServiceSession:
         try:
             request, command = next(iter(requests.items()))
             if not _is_plain_put(command):
-                result = yield from self._execute(command, request.until)
+                result = yield from self.execute(command, request.until)
             else:
                 parts = [command.part for command in requests.values() if command.part is not None]
                 writes = [Write(part.key, part.value, part.owned) for part in parts]
@@ -360,20 +382,19 @@ class ServiceSession:
             for request in requests:
                 request.set(answer)
 
-    def _execute(self, command: Command, until: float) -> Flow[Result]:
+    def execute(self, command: Command, until: float) -> Flow[Result]:
+        """Run a command at once. In an active session only one may run at a time."""
         if command.operation in permits.OPERATIONS:
             return (yield from permits.execute(self, command, until))
-
-        def read(start: bytes, end: bytes, limit: int) -> Flow[Found]:
-            return self.range(start, end, until, limit=limit, fresh=True)
-
+        if command.operation is Operation.DELETE_RANGE:
+            return (yield from delete_range(self, command, until))
         needs = needs_of(command)
         for attempt in itertools.count():
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
             found = yield from self.get(needs.keys, until, fresh=attempt > 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:
-                ranges[part] = yield from self.backend.visible(read, part.key, part.end, part.limit)
+                ranges[part] = yield from self.rows_of(part, until)
             plan = decide(command, {row.key: row for row in found.rows}, ranges)
             if command.fence is not None:
                 holder = yield from permits.holder_of(self, *command.fence, until)
@@ -400,6 +421,16 @@ class ServiceSession:
         """Read a range."""
         return (yield from self._read(lambda session: session.range(start, end, limit=limit, fresh=fresh), until))
 
+    def rows_of(self, part: Part, until: float) -> Flow[Found]:
+        """Read the rows that an operation on a range returns or deletes."""
+
+        def read(start: bytes, end: bytes, limit: int) -> Flow[Found]:
+            if part.operation is Operation.DELETE_RANGE:
+                return self._read(lambda session: session.deletable(start, end, limit), until)
+            return self.range(start, end, until, limit=limit, fresh=True)
+
+        return self.backend.visible(read, part.key, part.end, part.limit)
+
     def _read(self, ask: Callable[[Session], Reply[Found]], until: float) -> Flow[Found]:
         while True:
             try:
@@ -422,6 +453,8 @@ class ServiceSession:
         self, expected: Sequence[Row], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         """Commit a transaction exactly once. The result has ``revision`` 0 if an expected row has changed."""
+        if self._use is Use.READING:
+            return (yield from self._delete_without_mark(expected, writes))
         done = yield from self._commit(expected, writes, until, look)
         for write, row in zip(writes, done.rows, strict=False):
             if row.session and not write.owned and write.value is not None:
@@ -446,11 +479,18 @@ class ServiceSession:
             except Indeterminate:
                 row = yield from self._settle(mark)
                 if row is not None:
-                    stamped = not all(write.unique for write in writes)
-                    found = yield from self.get([write.key for write in writes], math.inf, stamped=stamped)
-                    return Committed(row.mod_revision, tuple(found.rows))
+                    return (yield from self._recover(row, writes))
                 if time.monotonic() >= until:
                     raise NoQuorum("the service has not received the request in time") from None
+            except NoSpace:
+                # etcd may apply the transaction that fills it, and report the error nevertheless.
+                (row,) = (yield from self.get([mark.key], math.inf, fresh=True)).rows
+                if row.value == mark.value:
+                    self._mark = row
+                    return (yield from self._recover(row, writes))
+                if not row.exists or any(write.value is not None for write in writes):
+                    raise
+                return (yield from self._delete_without_mark([row, *expected], writes))
             except REFUSED:
                 raise
             except NotHappened as error:
@@ -464,6 +504,18 @@ class ServiceSession:
                     raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
                 return done
             yield Pause(PAUSE_SECONDS)
+
+    def _recover(self, mark: Row, writes: Sequence[Write]) -> Flow[Committed]:
+        """Return the result of a transaction that its mark has shown to be committed."""
+        keys = [write.key for write in writes if write.value is not None]
+        found = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
+        rows = {row.key: row for row in found.rows}
+        return Committed(mark.mod_revision, tuple(rows.get(write.key, Row(write.key)) for write in writes))
+
+    def _delete_without_mark(self, expected: Sequence[Row], writes: Sequence[Write]) -> Flow[Committed]:
+        """Delete keys of a full service. The transaction is sent once, and a lost answer raises Indeterminate."""
+        done: Committed = yield self._alive().commit(expected, writes)
+        return done
 
     def _next_mark(self) -> Write:
         self._number += 1

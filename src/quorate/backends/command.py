@@ -92,6 +92,12 @@ class Command(NamedTuple):
     token: int = 0
     now_ms: int = 0
 
+    @property
+    def stores_nothing(self) -> bool:
+        """Whether the command only reads and deletes keys."""
+        parts = (*self.then, *self.otherwise) if self.part is None else (self.part,)
+        return bool(parts) and not any(part.operation in (Operation.PUT, Operation.INCREMENT) for part in parts)
+
 
 _HEAD: Final = struct.Struct("<BBHIQQ")  # version, operation, flags, and fields that only a Quorate cluster needs
 _ACQUIRE: Final = struct.Struct("<QQIIB")

@@ -8,6 +8,8 @@ from quorate.backends.backend import ServiceBackend
 from quorate.backends.environment import with_environment
 from quorate.backends.service import Service
 from quorate.backends.urls import ServiceUrl
+from quorate.engine.imports import lazy_import
+from quorate.errors import ConfigError
 
 __all__ = ["backend_of"]
 
@@ -20,13 +22,18 @@ def backend_of(url: ServiceUrl) -> ServiceBackend:
 
 def _service_of(url: ServiceUrl) -> Service:
     if url.scheme == "zookeeper":
-        from quorate.backends.zookeeper import ZooKeeper
-
+        try:
+            with lazy_import():
+                from quorate.backends.zookeeper import ZooKeeper
+        except ImportError as error:
+            raise ConfigError("ZooKeeper needs the package kazoo, 2.11 or later: pip install 'kazoo>=2.11'") from error
         return ZooKeeper(url)
     if url.scheme == "etcd":
-        from quorate.backends.etcd import Etcd
+        with lazy_import():
+            from quorate.backends.etcd import Etcd
 
         return Etcd(url)
-    from quorate.backends.consul import Consul
+    with lazy_import():
+        from quorate.backends.consul import Consul
 
     return Consul(url)

@@ -3,21 +3,17 @@
 **Revisions** are Consul's indexes: `CreateIndex` and `ModifyIndex` of a key. Consul ignores a write of an equal value,
 so that the put would have no new revision. So each write also changes the *flags* of the key.
 
-**Keys** are text in Consul. Bytes that are not UTF-8, and "%", are written as "%" and two digits.
+**Sessions** have no health checks, because a check may end the session of a healthy client (patroni#522). Consul ends a
+session after one to two times its time to live without a renewal, or earlier; `consul_guard.py` deals with that.
 
-**Sessions** have no health checks, because a check may end the session of a healthy client (patroni#522), and no lock
-delay. Consul ends a session after one to two times its time to live without a renewal.
-
-**Watches** are blocking queries, each with its own connection and thread. They report the latest state, and may skip
-states in between (consul#4519).
+`consul_names.py` stores the keys as text, and `consul_watch.py` follows them.
 """
 
 from __future__ import annotations
 
 import base64
-import codecs
+import contextlib
 import itertools
-import logging
 import queue
 import random
 import re
@@ -25,17 +21,18 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, final
-from urllib.parse import quote, unquote_to_bytes
 
-from quorate.backends.consul_wire import Agents, Answer, Connection
-from quorate.backends.reply import Reply, carry, failed
-from quorate.backends.service import Committed, Feed, Found, Row, Write
+from quorate.backends.consul_guard import OPERATIONS_MOST, Guard, lock_delay
+from quorate.backends.consul_names import id_of, key_of, name_of, names_of, path_of, request_of, row_of, rows_of
+from quorate.backends.consul_watch import Watch
+from quorate.backends.consul_wire import Agents, Answer
+from quorate.backends.reply import Reply, carry, failed, no_pause
+from quorate.backends.service import OWN, Committed, Feed, Found, KeyReserved, Row, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
-from quorate.client.keys import prefix_end
 from quorate.engine.slot import Slot
 from quorate.errors import (
     AccessDenied,
@@ -43,12 +40,13 @@ from quorate.errors import (
     Indeterminate,
     LimitExceeded,
     NoQuorum,
+    Overloaded,
     QuorateError,
     Rejected,
     SessionLost,
 )
 
-__all__ = ["Consul", "id_of", "name_of"]
+__all__ = ["Consul", "ConsulSession", "id_of"]
 
 CAPABILITIES: Final = Capabilities(
     service="consul", exactly_once=True, watch="latest", version=False, transaction_operations=20,
@@ -60,96 +58,44 @@ MARGIN_SHARE: Final = 1 / 10
 """The margin for different clock speeds, as a share of the time to live."""
 SILENCE_SHARE: Final = 1 / 3
 """The time to wait for an agent before the next one is tried, as a share of the time to live."""
-WATCH_SECONDS: Final = 60
-"""The timeout of a blocking query. Consul adds up to a sixteenth."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
-OPERATIONS_MOST: Final = 64
-"""The most operations of a transaction."""
-
-_log = logging.getLogger("quorate.backends")
-
-# Names
 
 
-def name_of(key: bytes) -> str:
-    """Return the name of a key in Consul.
+def _check_size(operations: int) -> None:
+    if operations > OPERATIONS_MOST:
+        raise LimitExceeded(
+            f"Consul takes {OPERATIONS_MOST} operations in one transaction, and this one needs at least {operations}; "
+            "write fewer keys at once"
+        )
 
-    >>> name_of(b"config/rate"), name_of("caf\\xe9".encode()), name_of(b"100%/\\xff")
-    ('config/rate', 'café', '100%25/%FF')
+
+def _least_ttl(words: str) -> float:
+    """Return the shortest time to live that a refusal names, or 0.
+
+    >>> _least_ttl("Invalid Session TTL '10000000000', must be between [1m30s=24h0m0s]")
+    90.0
     """
-    text = key.replace(b"%", b"%25").decode("utf-8", "surrogateescape")
-    return re.sub("[\\udc80-\\udcff]", lambda found: f"%{ord(found[0]) - 0xDC00:02X}", text)
-
-
-def _key_of(name: str) -> bytes | None:
-    """Return the key of a name, or None if no key has this name."""
-    key = unquote_to_bytes(name)
-    return key if name_of(key) == name else None
-
-
-def _path_of(start: bytes, end: bytes) -> str:
-    """Return the path of a request that reads at least a range. Consul can only read keys and prefixes.
-
-    Consul redirects paths such as "a//b". The prefix ends before such a part.
-    """
-    single = end == start + b"\0"
-    length = len(start)
-    while not single and (last := prefix_end(start[:length])) and (not end or end > last):
-        length -= 1
-    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-    decoder.decode(start[:length])
-    length -= len(decoder.getstate()[0])  # without the start of an incomplete character
-    name = name_of(start[:length])
-    unclean = re.search(r"(^|(?<=/))(/|\.{1,2}(/|$))", name)
-    if single and unclean is None and name == name_of(start) and name:
-        return f"/v1/kv/{quote(name)}?"
-    return f"/v1/kv/{quote(name if unclean is None else name[: unclean.start()])}?recurse&"
-
-
-def id_of(session: str) -> int:
-    """Return the id of a session as a number."""
-    return int(session.replace("-", "")[:16], 16) >> 1 or 1
-
-
-def _row(key: bytes, value: bytes, found: dict[str, Any]) -> Row:
-    """Convert a row of Consul. Its stamp is the name of its session. Consul has no versions."""
-    created, changed, session = found["CreateIndex"], found["ModifyIndex"], found.get("Session")
-    return Row(key, value, created, changed, 1 if created == changed else 2, id_of(session) if session else 0, session)
-
-
-def _rows(answer: Answer, start: bytes, end: bytes) -> list[Row]:
-    """Return the rows of an answer that are in a range."""
-    return _rows_of(answer.body or (), start, end)
-
-
-def _rows_of(all_found: Iterable[dict[str, Any]], start: bytes, end: bytes) -> list[Row]:
-    rows = []
-    for found in all_found:
-        key = _key_of(found["Key"])
-        if key is not None and start <= key and (not end or key < end):
-            rows.append(_row(key, base64.b64decode(found["Value"] or b""), found))
-    rows.sort(key=lambda row: row.key)
-    return rows
-
-
-def _never(seconds: float, call: Callable[[], Any]) -> None:
-    raise AssertionError("these flows never pause")
+    units = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+    duration = words.partition("between [")[2].partition("=")[0]
+    return sum(float(number) * units[unit] for number, unit in re.findall(r"([\d.]+)(ms|h|m|s)", duration))
 
 
 @final
-class _Session:
+class ConsulSession:
     """See :class:`~quorate.backends.service.Session`."""
 
-    def __init__(self, service: Consul, ttl: float, label: str, report: Callable[[str], None]) -> None:
+    def __init__(self, service: Consul, ttl: float, label: str, report: Callable[[str], None], use: Use) -> None:
         self.opened: Final[Reply[ServiceSession]] = Reply()
         self.over = False
         self.id = 0
         self.ttl = ttl
         self.name = ""  # its name in Consul
         self.report: Final = report
-        self.watches: Final[set[_Watch]] = set()
-        self._label = label
+        self.watches: Final[set[Watch]] = set()
+        self.label: Final = label
+        self.use: Final = use
+        self.guard: Final = Guard(self, service)
         self._service = service
         self._agents = service.agents
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
@@ -159,7 +105,7 @@ class _Session:
 
     @property
     def deadline(self) -> float:
-        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+        return min(self._confirmed + self.ttl * (1 - MARGIN_SHARE), self.guard.deadline)
 
     def soon(self, call: Callable[[], Any]) -> None:
         """Call in a thread that sends requests, which can then send the first request without a thread switch."""
@@ -174,21 +120,26 @@ class _Session:
             if self.name:
                 asked = self._agents.ask("PUT", f"/v1/session/renew/{self.name}")
                 asked.then(lambda answered: self._renewed(answered, now))
+            elif self.use is Use.READING:
+                # Only a single key is refused without the right to read it. A range would just seem empty.
+                self.get((), fresh=False).then(self._probed)
             else:
-                asked = self._agents.ask(
-                    "PUT",
-                    "/v1/session/create",
-                    {
-                        "Name": self._label,
-                        "TTL": f"{self.ttl * 1000:.0f}ms",
-                        "Behavior": "delete",
-                        "LockDelay": "0s",
-                        "NodeChecks": [],
-                        "Checks": [],  # the name of NodeChecks before version 1.7
-                    },
-                )
+                delay = lock_delay(self.ttl) if self.use is Use.PRIVATE else 0.0
+                asked = self._service.create_session(self.label, self.ttl, delay)
                 asked.then(lambda answered: self._created(answered, now))
+        if not self._asking:  # if the request fails, the next one is due at once
+            return now + PAUSE_SECONDS
         return max(self._next, now + PAUSE_SECONDS)
+
+    def _probed(self, answered: Reply[Found]) -> None:
+        self._asking.put(True)
+        if answered.error is None:
+            self.opened.set(self)
+        elif isinstance(answered.error, (NoQuorum, Overloaded, Indeterminate)):
+            self._next = 0.0
+        else:
+            self.opened.fail(answered.error)
+            self.lose()
 
     def _created(self, answered: Reply[Answer], sent: float) -> None:
         if isinstance(answered.error, (NoQuorum, Indeterminate)):
@@ -197,12 +148,13 @@ class _Session:
             self._asking.put(True)
             return
         if answered.error is not None:
+            self._service.least_ttl = _least_ttl(str(answered.error)) or self._service.least_ttl
             self.opened.fail(answered.error)
             self.close()
             return
         answer = answered.wait()
         if answer.status == 404:
-            self.opened.fail(ConfigError(f"{self._service.url.shown} is no agent of Consul: it answers with HTTP 404"))
+            self.opened.fail(self._not_consul())
             self.close()
             return
         self.name = answer.body["ID"]
@@ -212,21 +164,31 @@ class _Session:
             self._service.end(self, Reply())
         self.opened.set(self)
 
+    def _not_consul(self) -> ConfigError:
+        return ConfigError(f"{self._service.url.shown} is not an agent of Consul: it answers with HTTP 404")
+
     def _renewed(self, answered: Reply[Answer], sent: float) -> None:
         self._asking.put(True)
         if answered.error is not None:
             self._next = 0.0  # try again at once, with another agent if there is one
         elif answered.wait().status == 404:
-            if not self.over:
-                self.close()
-                self.report("lost")
+            self.lose()
         else:
             self._confirmed = max(self._confirmed, sent)
+
+    def lose(self) -> None:
+        """Handle the end of the session in Consul."""
+        if not self.over:
+            self.guard.keep_reservations()
+            self.close()
+            self.report("lost")
 
     def close(self) -> Reply[None]:
         if self._closed is None:
             self.over = True
             self._closed = Reply()
+            self.opened.fail(SessionLost("the Consul session is over"))
+            self.guard.close()
             self._service.end(self, self._closed)
             for watch in list(self.watches):
                 watch.end()
@@ -239,35 +201,57 @@ class _Session:
             return failed(SessionLost("the Consul session is over", outcome=Indeterminate("it may have been done")))
         return self._agents.ask(method, path, body)
 
-    def _read(self, start: bytes, end: bytes, fresh: bool) -> Reply[Answer]:
-        return self._ask("GET", _path_of(start, end) + ("consistent" if fresh else ""))
+    def _read(self, name: str, query: str, fresh: bool) -> Flow[Answer]:
+        """Read at least a name, or with the query "recurse" or "keys" at least all names that begin with it."""
+        while True:
+            is_strict = self._service.is_strict
+            try:
+                answer: Answer = yield self._ask(
+                    "GET", path_of(name, query, is_strict) + ("consistent" if fresh else "")
+                )
+            except Rejected as error:
+                if is_strict or not self._service.learn_strictness(error):
+                    raise
+            else:
+                if answer.status == 404 and not answer.revision:
+                    raise self._not_consul()
+                return answer
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        return carry(self._get(keys, fresh), _never)
+        return carry(self._get(keys, fresh), no_pause)
 
     def _get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
         # The index of a key that never existed is the latest index.
-        asked = [(key, self._read(key, key + b"\0", fresh)) for key in keys or [self._service.absent]]
-        rows = []
+        items, revision = yield from self._items(keys or [self._service.absent], fresh)
+        rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
+        return Found([rows.get(key) or Row(key) for key in keys], revision)
+
+    def _items(self, keys: Iterable[bytes], fresh: bool) -> Flow[tuple[dict[str, dict[str, Any]], int]]:
+        """Return what Consul stores under the names of some keys, and the revision."""
+        asked = {name: carry(self._read(name, "", fresh), no_pause) for key in keys for name in names_of(key)}
+        items: dict[str, dict[str, Any]] = {}
         revisions = []
-        for key, reply in asked:
+        for name, reply in asked.items():
             answer = yield reply
             revisions.append(answer.revision)
-            rows += _rows(answer, key, key + b"\0") or [Row(key)]
-        return Found(rows if keys else [], min(revisions))
+            items.update((name, item) for item in answer.body or () if item["Key"] == name)
+        return items, min(revisions, default=0)
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
-        return carry(self._range(start, end, limit, fresh, keys_only), _never)
+        return carry(self._range(start, end, limit, fresh, keys_only), no_pause)
+
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        # Keys are deleted one by one, because blocking queries for a part of a deleted tree may not wake up.
+        return self.range(start, end, limit=limit, fresh=True, keys_only=True)
 
     def _range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
+        name, query = request_of(start, end)
+        answer = yield from self._read(name, "keys" if keys_only else query, fresh)
         if keys_only:
-            path = _path_of(start, end).replace("?recurse&", "?keys&")
-            answer = yield self._ask("GET", path + ("consistent" if fresh else ""))
-            keys = sorted(key for name in answer.body or () if (key := _key_of(name)) is not None)
+            keys = sorted(set(map(key_of, answer.body or ())))
             rows = [Row(key) for key in keys if start <= key and (not end or key < end)]
         else:
-            answer = yield self._read(start, end, fresh)
-            rows = _rows(answer, start, end)
+            rows = rows_of(answer.body or (), start, end)
         return Found(rows[:limit] if limit else rows, answer.revision, 0 < limit < len(rows))
 
     # Writing
@@ -275,21 +259,29 @@ class _Session:
     def commit(
         self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
-        return carry(self._commit({row.key: row for row in expected}, writes, look), _never)
+        return carry(self._commit({row.key: row for row in expected}, writes, look), no_pause)
+
+    def remove_marker(self, marker: Row, session: int, *, was_held: bool) -> Reply[bool]:
+        return carry(self.guard.remove_marker(marker, session, was_held), no_pause)
+
+    def _names(self, keys: Iterable[bytes]) -> Flow[dict[bytes, list[str]]]:
+        """Return the names in use for keys that another program may have stored under a second name."""
+        ambiguous = [key for key in keys if len(names_of(key)) > 1]
+        items, _ = yield from self._items(ambiguous, True)
+        return {key: names for key in ambiguous if (names := [name for name in names_of(key) if name in items])}
 
     def _commit(
         self, guards: dict[bytes, Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         known: dict[bytes, Row] = {}  # rows that were read after Consul refused a write without a guard
+        _check_size(len(writes))
+        names = yield from self._names([*guards, *(write.key for write in writes)])
+        markers = yield from self.guard.prepare(writes)
         while True:
-            operations = list(self._operations(guards, writes, known))
+            operations = [*self._operations(guards, writes, known, names), *markers]
             if look is not None:
                 operations.append((look[0], {"Verb": "get-tree", "Key": name_of(look[0])}))
-            if len(operations) > OPERATIONS_MOST:
-                raise LimitExceeded(
-                    f"Consul takes {OPERATIONS_MOST} operations in one transaction, and this one needs "
-                    f"{len(operations)}; write fewer keys at once"
-                )
+            _check_size(len(operations))
             answer = yield self._ask("PUT", "/v1/txn", [{"KV": operation} for _, operation in operations])
             if answer.status == 200:
                 break
@@ -299,21 +291,27 @@ class _Session:
                     raise SessionLost("Consul has ended the session")
                 if "ermission denied" in what:
                     raise AccessDenied(f"Consul says: {what}; check the token of the URL, and its policies")
+                if what.endswith("due to lock delay"):
+                    raise KeyReserved(
+                        f"the key {name_of(key)!r} belonged to a session that was lost, and stays reserved for one "
+                        "lease of that session; try again later"
+                    )
                 if key in guards:
                     return Committed(0)
                 if "held" not in what:
                     raise Rejected(f"Consul says: {what}")
                 (known[key],) = (yield from self._get([key], True)).rows
+        self.guard.committed(writes)
         results = [each["KV"] for each in answer.body["Results"] or ()]
         written = {each["Key"]: each for each in results}
         # The results of the range come last and replace those of the writes.
-        seen = None if look is None else tuple(_rows_of(written.values(), *look))
+        seen = None if look is None else tuple(rows_of(written.values(), *look))
         rows = []
         for write in writes:
             if write.value is None:
                 rows.append(Row(write.key))
                 continue
-            row = _row(write.key, write.value, written[name_of(write.key)])
+            row = row_of(write.key, write.value, written[(names.get(write.key) or names_of(write.key))[0]])
             if row.session and not write.owned:
                 # The key was written without a read and still belongs to a session. Write it again without one.
                 again = yield from self._commit({row.key: row}, [write])
@@ -322,12 +320,12 @@ class _Session:
         return Committed(max((each["ModifyIndex"] for each in results), default=0), tuple(rows), seen)
 
     def _operations(
-        self, guards: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row]
+        self, guards: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row], names: dict[bytes, list[str]]
     ) -> Iterator[tuple[bytes, dict[str, Any]]]:
         """Yield the operations of a transaction with their keys."""
 
         def operation(key: bytes, verb: str, **more: Any) -> tuple[bytes, dict[str, Any]]:
-            return key, {"Verb": verb, "Key": name_of(key), **more}
+            return key, {"Verb": verb, "Key": names[key][0] if key in names else name_of(key), **more}
 
         def check(row: Row) -> tuple[bytes, dict[str, Any]]:
             if row.exists:
@@ -345,7 +343,8 @@ class _Session:
                 if guard is not None:
                     yield check(guard)
                 if before.exists or guard is None:
-                    yield operation(write.key, "delete")
+                    for name in names.get(write.key) or [name_of(write.key)]:
+                        yield operation(write.key, "delete", Key=name)
                 continue
             data = {"Value": base64.b64encode(write.value).decode(), "Flags": self._service.flags()}
             keeps_owner = before.session == (self.id if write.owned else 0)
@@ -366,8 +365,7 @@ class _Session:
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = _Watch(self, self._service, start, end, feed)
-        self.watches.add(watch)
+        watch = Watch(self._service, self.watches, start, end, feed)
         if self.over or self._service.over:
             watch.end()
         else:
@@ -376,59 +374,11 @@ class _Session:
 
 
 @final
-class _Watch:
-    """Repeats blocking queries for a range. Consul answers when something has changed."""
-
-    def __init__(self, session: _Session, service: Consul, start: bytes, end: bytes, feed: Feed) -> None:
-        self._session = session
-        self._start = start
-        self._end = end
-        self._feed = feed
-        self._alive = Slot(True)  # taken by the call that ends it
-        self._connection = Connection(service.agents, leaves=False)
-
-    def begin(self) -> None:
-        threading.Thread(target=self._follow, name="quorate-consul-watch", daemon=True).start()
-
-    def _follow(self) -> None:
-        path = _path_of(self._start, self._end) + f"wait={WATCH_SECONDS}s&index="
-        index = 0
-        while self._alive:
-            try:
-                answer = self._connection.ask("GET", f"{path}{index}", timeout=WATCH_SECONDS * 1.2)
-            except (NoQuorum, Indeterminate):
-                time.sleep(PAUSE_SECONDS)
-                continue
-            except QuorateError as error:
-                _log.warning("a range cannot be watched: %s", error)
-                self.end()
-                break
-            if self._alive and answer.revision != index:
-                self._feed.reset(_rows(answer, self._start, self._end), answer.revision, answer.revision)
-            # The index restarts when the servers are restored from a backup.
-            index = answer.revision if answer.revision >= index else 0
-        self._connection.close()
-
-    def interrupt(self) -> None:
-        """Repeat the query, possibly with another agent."""
-        self._connection.interrupt()
-
-    def stop(self) -> None:
-        """End the watch on request of its caller."""
-        if self._alive.take():
-            self._session.watches.discard(self)
-            self._connection.interrupt()
-
-    def end(self) -> None:
-        """End the watch after an error, and report it to the feed."""
-        if self._alive:
-            self.stop()
-            self._feed.ended()
-
-
-@final
 class Consul:
     """See :class:`~quorate.backends.service.Service`."""
+
+    reads_in_session = False
+    page_rows = 0
 
     def __init__(self, url: ServiceUrl) -> None:
         self.url: Final = url
@@ -441,10 +391,16 @@ class Consul:
             url.options.get("server_name"),
         )
         self.uses_catalog: Final = url.switch("catalog", False)
-        self.absent: Final = f"{url.namespace}.quorate/backend/absent".encode()
+        self.own: Final = url.namespace.encode() + OWN
+        self.absent: Final = self.own + b"absent"
+        self.least_ttl = 0.0
+        self.is_strict = False  # whether an agent has refused the characters of a path
+        self._destroying: set[ConsulSession] = set()  # sessions for which an attempt is under way
         self._flags = itertools.count(random.getrandbits(62))
-        self._sessions: dict[_Session, None] = {}
-        self._ending: dict[_Session, tuple[Reply[None], float]] = {}  # sessions to destroy, and when they have expired
+        self._sessions: dict[ConsulSession, None] = {}
+        self._ending: dict[
+            ConsulSession, tuple[Reply[None], float]
+        ] = {}  # sessions to destroy, and when they have expired
         self._suspended = False
         self.over = False
         self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the keeper
@@ -462,14 +418,38 @@ class Consul:
         """Return a number that most likely differs from the current flags of a key."""
         return next(self._flags)
 
-    def open(self, ttl: float, label: str, report: Callable[[str], None]) -> Reply[ServiceSession]:
-        session = _Session(self, ttl, label, report)
+    def learn_strictness(self, error: QuorateError) -> bool:
+        """Return whether an error refuses the characters of a path, and avoid them from now on."""
+        is_refused = "invalid key name" in str(error)
+        self.is_strict |= is_refused
+        return is_refused
+
+    def create_session(self, label: str, ttl: float, delay: float) -> Reply[Answer]:
+        """Create a session in Consul, without renewing it."""
+        body = {
+            "Name": label,
+            "TTL": f"{ttl * 1000:.0f}ms",
+            "Behavior": "delete",
+            "LockDelay": f"{delay * 1000:.0f}ms",
+            "NodeChecks": [],
+            "Checks": [],  # the name of NodeChecks before version 1.7
+        }
+        return self.agents.ask("PUT", "/v1/session/create", body)
+
+    def open(
+        self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED
+    ) -> Reply[ServiceSession]:
+        return self.start_session(ttl, label, report, use).opened
+
+    def start_session(self, ttl: float, label: str, report: Callable[[str], None], use: Use) -> ConsulSession:
+        """Return a session that is being opened."""
+        session = ConsulSession(self, ttl, label, report, use)
         self.agents.timeout = min(self.agents.timeout, max(ttl * SILENCE_SHARE, 0.5))
         self._sessions[session] = None
         self._signals.put(None)
         if self._starts.take():
             threading.Thread(target=self._keep, name="quorate-consul-keeper", daemon=True).start()
-        return session.opened
+        return session
 
     def _keep(self) -> None:
         """Keep the sessions alive."""
@@ -483,7 +463,7 @@ class Consul:
                 pass
         self.agents.close()
 
-    def end(self, session: _Session, ended: Reply[None]) -> None:
+    def end(self, session: ConsulSession, ended: Reply[None]) -> None:
         """Destroy a session now, or as soon as an agent answers again."""
         self._sessions.pop(session, None)
         if not session.name:
@@ -493,7 +473,7 @@ class Consul:
         self._destroy(session)
         self._signals.put(None)
 
-    def _destroy(self, session: _Session) -> bool:
+    def _destroy(self, session: ConsulSession) -> bool:
         """Try to destroy a session. Return whether to try again."""
         ended, until = self._ending.get(session, (None, 0.0))
         if ended is None:
@@ -503,12 +483,20 @@ class Consul:
             ended.set(None)
             return False
 
-        def take(answered: Reply[Answer]) -> None:
+        def destroy() -> Flow[None]:
+            with contextlib.suppress(AccessDenied, Rejected):
+                yield from session.guard.release_keys()
+            yield self.agents.ask("PUT", f"/v1/session/destroy/{session.name}")
+
+        def take(answered: Reply[None]) -> None:
+            self._destroying.discard(session)
             if not isinstance(answered.error, (NoQuorum, Indeterminate)):
                 self._ending.pop(session, None)
                 ended.set(None)
 
-        self.agents.ask("PUT", f"/v1/session/destroy/{session.name}").then(take)
+        if session not in self._destroying:
+            self._destroying.add(session)
+            carry(destroy(), no_pause).then(take)
         return True
 
     def _handle_failure(self) -> None:
@@ -532,23 +520,21 @@ class Consul:
                 session.report(what)
 
     def status(self) -> Reply[dict[str, Any]]:
-        reply: Reply[dict[str, Any]] = Reply()
+        return carry(self._status(), no_pause)
 
-        def take(answered: Reply[Answer]) -> None:
-            if answered.error is not None:
-                reply.fail(answered.error)
-                return
-            reply.set(
-                {
-                    "service": "consul",
-                    "version": answered.wait().body["Config"]["Version"],
-                    "servers": [f"{host}:{port}" for host, port in self.url.hosts],
-                    "connected": not self._suspended,
-                }
-            )
-
-        self.agents.ask("GET", "/v1/agent/self").then(take)
-        return reply
+    def _status(self) -> Flow[dict[str, Any]]:
+        try:
+            version = (yield self.agents.ask("GET", "/v1/agent/self")).body["Config"]["Version"]
+        except AccessDenied as error:
+            if "ACL not found" in str(error):
+                raise
+            version = ""  # it needs the right to read the agent
+        return {
+            "service": "consul",
+            "version": version,
+            "servers": [f"{host}:{port}" for host, port in self.url.hosts],
+            "connected": not self._suspended,
+        }
 
     def close(self) -> None:
         self.over = True

@@ -63,7 +63,7 @@ def _error_of(status: int, words: str) -> QuorateError:
         return LimitExceeded(f"{said}; choose a longer lease, or a smaller session_ttl_min of the servers")
     if status == 413:
         return LimitExceeded(f"Consul takes fewer bytes in one transaction; it says: {words}")
-    if status < 500:
+    if status < 500 or "invalid key name" in words:
         return Rejected(said)
     return ConnectionLost(f"the request may have been done; {said}")
 

@@ -9,31 +9,33 @@ does not answer or has no leader, the keeper asks all members at once and uses t
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 import queue
 import random
 import re
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.etcd_wire import CREATE, DELETED, MOD, Connection, message
-from quorate.backends.reply import Reply, carry, failed, settled
-from quorate.backends.service import Committed, Feed, Found, Row, Write
+from quorate.backends.etcd_watch import Watch, WatchStream
+from quorate.backends.etcd_wire import CREATE, MOD, Connection, message, range_request, row_of
+from quorate.backends.reply import Reply, carry, failed, no_pause, settled
+from quorate.backends.service import OWN, Committed, Feed, Found, Row, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
 from quorate.engine.slot import Slot
 from quorate.errors import (
+    AccessDenied,
     ConfigError,
     Indeterminate,
     LimitExceeded,
     NoQuorum,
+    Overloaded,
     QuorateError,
     Rejected,
     SessionLost,
@@ -59,31 +61,27 @@ OTHERS_SECONDS: Final = 0.05
 """The time to wait for the versions of the other members after the first answer."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts to connect."""
-
-
-def _row(kv: Any) -> Row:
-    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
-
-
-def _range_request(start: bytes, end: bytes, **options: Any) -> Any:
-    """Return a request for start <= key < end. In etcd a zero byte means "no bound"."""
-    return message["RangeRequest"](key=start or b"\0", range_end=end or b"\0", **options)
+REFUSAL_SECONDS: Final = (1.0, 30.0)
+"""The first and the longest pause after a refused login. Checking a password is expensive for the servers."""
+PROXY_SECONDS: Final = 0.5
+"""The time by which `etcd grpc-proxy` may delay a renewal."""
 
 
 @final
 class _Session:
     """See :class:`~quorate.backends.service.Session`."""
 
-    def __init__(self, service: Etcd, ttl: float, report: Callable[[str], None]) -> None:
+    def __init__(self, service: Etcd, ttl: float, report: Callable[[str], None], use: Use) -> None:
         self.opened: Final[Reply[ServiceSession]] = Reply()
         self.over = False
         self.id = 0
         self.ttl = ttl
-        self.watches: Final[set[_Watch]] = set()
+        self.watches: Final[set[Watch]] = set()
         self.report: Final = report
         self._service = service
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
-        self._sent: deque[float] = deque()  # when the unanswered renewals were sent
+        self._use = use
+        self._sent: float | None = None  # when the unanswered renewal was sent
         self._next = 0.0  # when the next renewal is due
         self._closed: Reply[None] | None = None
 
@@ -98,15 +96,21 @@ class _Session:
 
     # Renewal, called by the keeper
 
-    def renew(self, connection: Connection, renew: Callable[[Any], None], now: float) -> float:
+    def renew(self, connection: Connection, now: float) -> float:
         """Open or renew the lease if it is due. Return when to call again."""
         if now < self._next:
             return self._next
-        if self.id:
-            if self._sent and now - self._sent[0] > self.ttl * SILENCE_SHARE:
-                connection.fail(f"etcd at {connection.address} has not answered for {now - self._sent[0]:.1f} s")
-            self._sent.append(now)
-            renew(message["LeaseKeepAliveRequest"](ID=self.id))
+        if (sent := self._sent) is not None:
+            if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
+                connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
+        elif self._use is Use.READING:
+            # Without a lease, only a read shows whether the member still answers.
+            if not self.opened.set(self) and not self._service.has_leases:
+                self._sent = now
+                self._service.probe(connection).then(self._probed)
+        elif self.id:
+            self._sent = now
+            connection.renew(self.id).then(lambda reply: self._renewed(reply, now))
         else:
             lease = random.getrandbits(62) | 1
             request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease)
@@ -117,7 +121,7 @@ class _Session:
 
     def renew_at_once(self) -> None:
         """Renew at once, because there is a new connection."""
-        self._sent.clear()
+        self._sent = None
         self._next = 0.0
 
     def _granted(self, reply: Reply[Any], sent: float) -> None:
@@ -133,6 +137,7 @@ class _Session:
             return  # a late answer
         self.id, self._confirmed = lease.ID, sent
         if self.ttl < 1 or math.ceil(self.ttl) < lease.TTL:
+            self._service.least_ttl = float(lease.TTL)
             self.opened.fail(
                 LimitExceeded(
                     f"etcd keeps leases for {lease.TTL} s at least, and {self.ttl:g} s were asked for; choose a longer "
@@ -144,12 +149,18 @@ class _Session:
         self.ttl = float(lease.TTL)
         self.opened.set(self)
 
-    def renewed(self, ttl: int) -> None:
-        """Handle the answer to a renewal."""
-        if ttl <= 0:
+    def _probed(self, reply: Reply[Any]) -> None:
+        self._sent = None
+
+    def _renewed(self, reply: Reply[int], sent: float) -> None:
+        self._sent = None
+        if reply.error is not None:
+            return  # the keeper connects again
+        remaining = reply.wait()
+        if remaining <= 0:
             self.lose()
-        elif self._sent:
-            self._confirmed = max(self._confirmed, self._sent.popleft())
+        else:  # a proxy that could not renew the lease answers with the rest of its time
+            self._confirmed = max(self._confirmed, sent - max(self.ttl - remaining, 0.0))
 
     def lose(self) -> None:
         """Handle the end of the lease."""
@@ -174,50 +185,38 @@ class _Session:
         return self._service.ask(method, request)
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        if len(keys) < 2:
-            key = keys[0] if keys else b"\0"
-            return self._read(
-                "KV/Range",
-                lambda local: message["RangeRequest"](key=key, serializable=local),
-                lambda answer: Found(_in_order(keys, answer.kvs), answer.header.revision),
-                fresh or not keys,
-            )
-        return self._read(
-            "KV/Txn",
-            lambda local: message["TxnRequest"](
-                success=[{"request_range": {"key": key, "serializable": local}} for key in keys]
-            ),
-            lambda answer: Found(
-                _in_order(keys, [kv for each in answer.responses for kv in each.response_range.kvs]),
-                answer.header.revision,
-            ),
-            fresh,
-        )
+        return carry(self._get(keys, fresh or not keys), no_pause)
+
+    def _get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
+        requests = [message["RangeRequest"](key=key) for key in keys or [self._service.absent]]
+        answers, revision = yield from self._read(requests, fresh)
+        return Found(_in_order(keys, [kv for answer in answers for kv in answer.kvs]), revision)
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
-        return self._read(
-            "KV/Range",
-            lambda local: _range_request(start, end, limit=limit, serializable=local, keys_only=keys_only),
-            lambda answer: Found([_row(kv) for kv in answer.kvs], answer.header.revision, answer.more),
-            fresh,
-        )
+        if end and start >= end:
+            return self.get((), fresh=True)  # etcd denies an empty range to users with limited rights
+        return carry(self._range(range_request(start, end, limit=limit, keys_only=keys_only), fresh), no_pause)
 
-    def _read(
-        self, method: str, request: Callable[[bool], Any], found: Callable[[Any], Found], fresh: bool
-    ) -> Reply[Found]:
-        reply: Reply[Found] = Reply()
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        return self.range(start, end, limit=limit, fresh=True, keys_only=True)
 
-        def take(answered: Reply[Any]) -> None:
-            if answered.error is not None:
-                reply.fail(answered.error)
-            elif not fresh and answered.wait().header.revision < self._service.revision:
-                # This member does not have the client's last write yet.
-                self._read(method, request, found, True).then(lambda again: _pass_on(again, reply))
-            else:
-                reply.set(found(answered.wait()))
+    def _range(self, request: Any, fresh: bool) -> Flow[Found]:
+        (answer,), revision = yield from self._read([request], fresh)
+        return Found([row_of(kv) for kv in answer.kvs], revision, answer.more)
 
-        self._ask(method, request(not fresh)).then(take)
-        return reply
+    def _read(self, requests: list[Any], fresh: bool) -> Flow[tuple[list[Any], int]]:
+        """Return the answers to range requests, and their revision."""
+        if fresh and len(requests) == 1:
+            answer = yield self._ask("KV/Range", requests[0])
+            return [answer], answer.header.revision
+        # A local read is always a transaction. A proxy would answer it from a cache that misses the end of a lease.
+        transaction = message["TxnRequest"]()
+        for request in requests:
+            transaction.success.add(request_range=request).request_range.serializable = not fresh
+        answer = yield self._ask("KV/Txn", transaction)
+        if not fresh and answer.header.revision < self._service.revision:
+            return (yield from self._read(requests, True))  # this member does not have the client's last write yet
+        return [response.response_range for response in answer.responses], answer.header.revision
 
     # Writing
 
@@ -231,7 +230,9 @@ class _Session:
                 request.compare.add(key=row.key, target=MOD, mod_revision=row.mod_revision)
             else:
                 request.compare.add(key=row.key, target=CREATE, create_revision=0)
-        for write in writes:
+        is_large = len(writes) > CAPABILITIES.transaction_operations
+        singles = [write for write in writes if write.span is None] if is_large else writes
+        for write in singles:
             operation = request.success.add()
             if write.value is None:
                 operation.request_delete_range.key = write.key
@@ -240,8 +241,12 @@ class _Session:
                 put.key, put.value = write.key, write.value
                 put.lease = self.id if write.owned else 0
                 put.prev_kv = write.key not in guards and not write.unique
+        if is_large:
+            for span in {write.span for write in writes if write.span is not None}:
+                for start, end in _without_prefix(*span, self._service.own):
+                    request.success.add(request_delete_range={"key": start or b"\0", "range_end": end or b"\0"})
         if look is not None:
-            request.success.add(request_range=_range_request(*look))
+            request.success.add(request_range=range_request(*look))
         reply: Reply[Committed] = Reply()
 
         def take(answered: Reply[Any]) -> None:
@@ -255,10 +260,12 @@ class _Session:
             revision = answer.header.revision
             self._service.revision = max(self._service.revision, revision)
             rows = []
-            for write, done in zip(writes, answer.responses, strict=False):
+            responses = iter(answer.responses)
+            for write in writes:
+                previous = None if is_large and write.span else next(responses).response_put.prev_kv
                 before = guards.get(write.key) or (write.before if write.unique else None)
-                rows.append(self._written(write, before, done.response_put.prev_kv, revision))
-            seen = None if look is None else tuple(map(_row, answer.responses[-1].response_range.kvs))
+                rows.append(self._written(write, before, previous, revision))
+            seen = None if look is None else tuple(map(row_of, answer.responses[-1].response_range.kvs))
             reply.set(Committed(revision, tuple(rows), seen))
 
         self._ask("KV/Txn", request).then(take)
@@ -276,9 +283,7 @@ class _Session:
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = _Watch(self, self._service, start, end, after, feed)
-        self.watches.add(watch)
-        self._service.add_watch(watch)
+        watch = Watch(self._service, self.watches, start, end, after, feed)
         if self.over:
             watch.end()
         else:
@@ -286,121 +291,39 @@ class _Session:
         return watch.stop
 
 
-def _pass_on(answered: Reply[Any], reply: Reply[Any]) -> None:
-    if answered.error is not None:
-        reply.fail(answered.error)
-    else:
-        reply.set(answered.wait())
+def _without_prefix(start: bytes, end: bytes, prefix: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the parts of a range that lie before and after the keys with a prefix."""
+    parts = [(start, min(end or prefix, prefix)), (max(start, prefix_end(prefix)), end)]
+    return [(first, last) for first, last in parts if not last or first < last]
 
 
 def _in_order(keys: Sequence[bytes], kvs: Iterable[Any]) -> list[Row]:
     """Return a row for each key."""
-    rows = {kv.key: _row(kv) for kv in kvs}
+    rows = {kv.key: row_of(kv) for kv in kvs}
     return [rows.get(key) or Row(key) for key in keys]
-
-
-@final
-class _Watch:
-    """Reads a range once, and then receives every change, even after the client has connected again."""
-
-    _numbers = itertools.count(1)
-
-    def __init__(self, session: _Session, service: Etcd, start: bytes, end: bytes, after: int, feed: Feed) -> None:
-        self.number: Final = next(self._numbers)
-        self._session = session
-        self._service = service
-        self._start = start
-        self._end = end
-        self._after = after  # the last revision that the feed has, or the first that it wants
-        self._feed = feed
-        self._informed = False  # whether the feed has a state
-        self._alive = Slot(True)  # taken by the call that ends it
-        self._asking = Slot(True)  # taken while the state is read
-
-    def begin(self) -> None:
-        """Start or continue the watch on the current connection."""
-        if not self._alive:
-            return
-        if self._informed:
-            create = message["WatchCreateRequest"](
-                key=self._start or b"\0",
-                range_end=self._end or b"\0",
-                start_revision=self._after + 1,
-                prev_kv=True,
-                watch_id=self.number,
-            )
-            self._service.send_watch(message["WatchRequest"](create_request=create))
-        elif self._asking.take():
-            request = _range_request(self._start, self._end, revision=self._after)
-            self._service.ask("KV/Range", request).then(self._read)
-
-    def _read(self, answered: Reply[Any]) -> None:
-        self._asking.put(True)
-        if not self._alive:
-            return
-        if isinstance(answered.error, (NoQuorum, Indeterminate)):
-            return  # the keeper starts the watch again after it has connected
-        if answered.error is not None:
-            if not self._after:
-                self.end()
-                return
-            self._after = 0  # etcd has deleted the history since then
-        else:
-            answer = answered.wait()
-            self._after = self._after or answer.header.revision
-            self._informed = True
-            self._feed.reset([_row(kv) for kv in answer.kvs], self._after, self._after)
-        self.begin()
-
-    def handle_response(self, response: Any) -> None:
-        """Handle a response for this watch."""
-        if not self._alive:
-            return
-        if response.canceled:
-            if response.compact_revision:
-                self._informed, self._after = False, 0
-                self.begin()
-            else:
-                self.end()
-            return
-        for revision, events in itertools.groupby(response.events, lambda event: event.kv.mod_revision):
-            rows = []
-            for event in events:
-                if event.type == DELETED:
-                    before = event.prev_kv
-                    rows.append(Row(event.kv.key, before.value, 0, revision, 0, before.lease))
-                else:
-                    rows.append(_row(event.kv))
-            self._after = revision
-            self._feed.changed(rows, revision)
-
-    def stop(self) -> None:
-        """End the watch on request of its caller."""
-        if self._alive.take():
-            self._session.watches.discard(self)
-            self._service.end_watch(self)
-
-    def end(self) -> None:
-        """End the watch after an error, and report it to the feed."""
-        if self._alive:
-            self.stop()
-            self._feed.ended()
 
 
 @final
 class Etcd:
     """See :class:`~quorate.backends.service.Service`."""
 
+    reads_in_session = False
+    page_rows = 0
+
     def __init__(self, url: ServiceUrl) -> None:
         self.url: Final = url
+        self.own: Final = url.namespace.encode() + OWN
+        self.absent: Final = self.own + b"absent"  # a key that every user of the namespace may read
+        self.least_ttl = 0.0
+        self.watch_stream: WatchStream | None = None
         self.revision = 0  # of the latest write of this client
         self._context: Final = context_of(url)
         if self._context is not None:
             self._context.set_alpn_protocols(["h2"])
         self._connection: Connection | None = None
-        self._renew: Callable[[Any], None] | None = None
-        self._send_watch: Callable[[Any], None] | None = None  # sends requests of all watches
-        self._watches: dict[int, _Watch] = {}
+        self._refusal: QuorateError | None = None  # why the servers refused the last login
+        self._refusal_seconds = 0.0
+        self._refused_until = 0.0
         self._sessions: dict[_Session, None] = {}
         self._ending: dict[_Session, tuple[Reply[None], float]] = {}  # leases to revoke, and when they have expired
         self._suspended = False
@@ -417,8 +340,21 @@ class Etcd:
     def trouble(self) -> str:
         return self._trouble
 
-    def open(self, ttl: float, label: str, report: Callable[[str], None]) -> Reply[ServiceSession]:
-        session = _Session(self, ttl, report)
+    @property
+    def is_connected(self) -> bool:
+        """Whether requests can be sent."""
+        connection = self._connection
+        return connection is not None and not connection.why
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether any session is being renewed."""
+        return any(session.id for session in list(self._sessions))
+
+    def open(
+        self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED
+    ) -> Reply[ServiceSession]:
+        session = _Session(self, ttl, report, use)
         self._sessions[session] = None
         self._wake()
         if self._starts.take():
@@ -440,20 +376,9 @@ class Etcd:
         else:
             connection.soon(call)
 
-    def send_watch(self, request: Any) -> None:
-        """Send a request for a watch. After a lost connection the keeper starts all watches again."""
-        send = self._send_watch
-        if send is not None:
-            send(request)
-
-    def add_watch(self, watch: _Watch) -> None:
-        """Add a new watch."""
-        self._watches[watch.number] = watch
-
-    def end_watch(self, watch: _Watch) -> None:
-        """Remove a watch and cancel it."""
-        if self._watches.pop(watch.number, None) is not None:
-            self.send_watch(message["WatchRequest"](cancel_request={"watch_id": watch.number}))
+    def probe(self, connection: Connection) -> Reply[Any]:
+        """Send a read that only a voting member with a leader answers."""
+        return connection.ask("KV/Range", message["RangeRequest"](key=self.absent))
 
     def end(self, session: _Session, ended: Reply[None]) -> None:
         """Revoke the lease of a session now, or as soon as there is a connection."""
@@ -486,7 +411,7 @@ class Etcd:
                 "service": "etcd",
                 "version": "" if connection is None else connection.version,
                 "servers": [f"{host}:{port}" for host, port in self.url.hosts],
-                "connected": connection is not None and not connection.why,
+                "connected": self.is_connected,
             }
         )
 
@@ -510,20 +435,26 @@ class Etcd:
 
     def _keep(self) -> None:
         while not self._over:
-            connection, renew = self._connection, self._renew
-            if connection is None or renew is None or connection.why:
-                if not self._connect():
+            connection, stream = self._connection, self.watch_stream
+            if connection is None or stream is None or connection.why:
+                if self._refusal is not None and (pause := self._refused_until - time.monotonic()) > 0:
+                    self._refuse(self._refusal)
+                    self._wait(pause)
+                elif not self._sessions and not self._ending:
+                    self._wait(60.0)
+                elif not self._connect():
                     time.sleep(PAUSE_SECONDS)
                 continue
             now = time.monotonic()
-            due = [session.renew(connection, renew, now) for session in list(self._sessions)]
+            stream.check(now)
+            due = [session.renew(connection, now) for session in list(self._sessions)]
             self._wait(min(due, default=now + 60.0) - now)
         if self._connection is not None:
             self._connection.close()
 
     def _connect(self) -> bool:
         """Connect to the first member that answers. Return whether one did."""
-        old, self._connection, self._renew, self._send_watch = self._connection, None, None, None
+        old, self._connection, self.watch_stream = self._connection, None, None
         if old is not None:
             self._trouble = old.why
             old.close()
@@ -532,21 +463,24 @@ class Etcd:
         except QuorateError as error:
             self._trouble = str(error)
             if not isinstance(error, NoQuorum):
+                first, longest = REFUSAL_SECONDS
+                self._refusal, self._refusal_seconds = error, min(max(2 * self._refusal_seconds, first), longest)
+                self._refused_until = time.monotonic() + self._refusal_seconds
                 self._refuse(error)
-            elif not self._suspended:
+            if not self._suspended:
                 self._suspended = True
                 self._report("suspended")
             return False
         self._trouble = ""
-        self._renew = connection.stream("Lease/LeaseKeepAlive", self._renewed)
-        self._send_watch = connection.stream("Watch/Watch", self._changed)
+        self._refusal, self._refusal_seconds = None, 0.0
+        self.watch_stream = WatchStream(connection)
         self._connection = connection
         for session in list(self._sessions):
             session.renew_at_once()
+            for watch in list(session.watches):
+                watch.begin()
         for session in list(self._ending):
             self._revoke(session)
-        for watch in list(self._watches.values()):
-            watch.begin()
         if self._suspended:
             self._suspended = False
             self._report("connected")
@@ -562,6 +496,8 @@ class Etcd:
         for session in list(self._sessions):
             if session.opened.fail(error):
                 session.close()
+            elif not session.id:  # it only reads, and the next read gets the error
+                session.lose()
 
     def _choose(self) -> Connection:
         """Ask all members, and return a connection to the first one with a leader."""
@@ -575,23 +511,18 @@ class Etcd:
             for host, port in self.url.hosts:
                 connection = Connection(host, port, self._context, self._wake)
                 asked.append(connection)
-                carry(self._greet(connection), _never).then(functools.partial(_queued, answers, connection))
+                carry(self._greet(connection), no_pause).then(functools.partial(_queued, answers, connection))
             for _ in asked:
                 try:
                     left = deadline - time.monotonic() if chosen is None else OTHERS_SECONDS
                     connection, reply = answers.get(timeout=max(left, 0.0))
                 except queue.Empty:
                     break
-                if isinstance(reply.error, (NoQuorum, Indeterminate)):
+                if isinstance(reply.error, (NoQuorum, Overloaded, Indeterminate)):
                     trouble = str(reply.error)
                     continue
-                member = reply.wait()
-                self._check(member.version, connection.address)
-                if not member.leader or member.isLearner:
-                    trouble = f"{connection.address} has no leader, or no vote"
-                elif chosen is None:
-                    chosen = connection
-                    chosen.version = member.version
+                reply.wait()  # raises a refusal
+                chosen = chosen or connection
             if chosen is None:
                 raise NoQuorum(trouble)
         except BaseException:
@@ -613,8 +544,8 @@ class Etcd:
                 "that two clients hold a lock; upgrade to 3.4.31, 3.5.13 or later, or add check_version=no to the URL"
             )
 
-    def _greet(self, connection: Connection) -> Flow[Any]:
-        """Log in if the URL has a user, and request the member's status."""
+    def _greet(self, connection: Connection) -> Flow[None]:
+        """Log in if the URL has a user, and check that the member can be used."""
         if self.url.user is not None:
             request = message["AuthenticateRequest"](name=self.url.user, password=self.url.password or "")
             try:
@@ -622,21 +553,19 @@ class Etcd:
             except Rejected as error:
                 if "not enabled" not in str(error):
                     raise
-        return (yield connection.ask("Maintenance/Status", message["StatusRequest"]()))
-
-    def _renewed(self, response: Any) -> None:
-        for session in list(self._sessions):
-            if session.id == response.ID:
-                session.renewed(response.TTL)
-
-    def _changed(self, response: Any) -> None:
-        watch = self._watches.get(response.watch_id)
-        if watch is not None:
-            watch.handle_response(response)
-
-
-def _never(seconds: float, call: Callable[[], Any]) -> None:
-    raise AssertionError("these flows never pause")
+        try:
+            member = yield connection.ask("Maintenance/Status", message["StatusRequest"]())
+        except AccessDenied:
+            # Some releases show their status only to root (etcd#21466). They are newer than the defects of leases.
+            try:
+                yield self.probe(connection)
+            except Rejected as error:  # by a learner
+                raise NoQuorum(f"{connection.address}: {error}") from error
+            return
+        self._check(member.version, connection.address)
+        if not member.leader or member.isLearner:
+            raise NoQuorum(f"{connection.address} has no leader, or no vote")
+        connection.version = member.version
 
 
 def _queued(answers: queue.SimpleQueue[Any], connection: Connection, reply: Reply[Any]) -> None:

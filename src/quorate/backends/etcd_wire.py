@@ -13,6 +13,7 @@ from typing import Any, Final, final
 from quorate.backends import http2
 from quorate.backends.http2 import Status
 from quorate.backends.reply import Reply
+from quorate.backends.service import NoSpace, Row
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -30,7 +31,7 @@ try:
 except ImportError as error:
     raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
-__all__ = ["CREATE", "DELETED", "MOD", "Connection", "message"]
+__all__ = ["CREATE", "DELETED", "MOD", "Connection", "message", "range_request", "row_of"]
 
 # The messages and fields of etcd's rpc.proto and kv.proto that this package uses.
 
@@ -41,13 +42,13 @@ RangeRequest key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 serial
 RangeResponse header=1:ResponseHeader kvs=2:KeyValue* more=3:bool
 PutRequest key=1:bytes value=2:bytes lease=3:int64 prev_kv=4:bool
 PutResponse prev_kv=2:KeyValue
-DeleteRangeRequest key=1:bytes
+DeleteRangeRequest key=1:bytes range_end=2:bytes
 RequestOp request_range=1:RangeRequest request_put=2:PutRequest request_delete_range=3:DeleteRangeRequest
 ResponseOp response_range=1:RangeResponse response_put=2:PutResponse
 Compare target=2:int32 key=3:bytes create_revision=5:int64 mod_revision=6:int64
 TxnRequest compare=1:Compare* success=2:RequestOp*
 TxnResponse header=1:ResponseHeader succeeded=2:bool responses=3:ResponseOp*
-WatchCreateRequest key=1:bytes range_end=2:bytes start_revision=3:int64 prev_kv=6:bool watch_id=7:int64
+WatchCreateRequest key=1:bytes range_end=2:bytes start_revision=3:int64 progress_notify=4:bool prev_kv=6:bool
 WatchCancelRequest watch_id=1:int64
 WatchRequest create_request=1:WatchCreateRequest cancel_request=2:WatchCancelRequest
 Event type=1:int32 kv=2:KeyValue prev_kv=3:KeyValue
@@ -107,7 +108,6 @@ METHODS: Final = {
     "KV/Range": "RangeResponse",
     "KV/Txn": "TxnResponse",
     "Lease/LeaseGrant": "LeaseGrantResponse",
-    "Lease/LeaseKeepAlive": "LeaseKeepAliveResponse",
     "Lease/LeaseRevoke": "LeaseRevokeResponse",
     "Maintenance/Status": "StatusResponse",
     "Auth/Authenticate": "AuthenticateResponse",
@@ -116,18 +116,29 @@ METHODS: Final = {
 """The methods with the types of their answers."""
 CLOSE_SECONDS: Final = 1.0
 
+
+def row_of(kv: Any) -> Row:
+    """Convert a KeyValue."""
+    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+
+
+def range_request(start: bytes, end: bytes, **options: Any) -> Any:
+    """Return a request for start <= key < end. In etcd a zero byte means "no bound"."""
+    return message["RangeRequest"](key=start or b"\0", range_end=end or b"\0", **options)
+
+
 # Errors
 
 UNSENT: Final = ("no leader", "raft proposal dropped")
 """Parts of etcd's messages for requests that it refused before it proposed them."""
-DENIED: Final = ("invalid user ID or password", "user name is empty")
+DENIED: Final = ("invalid user ID or password", "user name is empty", "permission denied")
 PERMISSION_DENIED: Final = 7
 UNAUTHENTICATED: Final = 16
 REFUSALS: Final = (3, 9, 11, 12)  # INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED
 
 
 def _error_of(status: Status) -> QuorateError:
-    """Return the exception for a failed request."""
+    """Return the exception for a failed request. A proxy passes on the words of etcd, but not always its code."""
     words = status.words.removeprefix("etcdserver: ")
     said = f"etcd says: {words}"
     if status.unsent:
@@ -136,7 +147,7 @@ def _error_of(status: Status) -> QuorateError:
         return NoQuorum(said)
     if "too many requests" in words:
         return Overloaded(said)
-    if status.code == UNAUTHENTICATED or "auth store is old" in words:
+    if status.code == UNAUTHENTICATED or "auth store is old" in words or "invalid auth token" in words:
         return NoQuorum(f"{said}; the client logs in again")
     if status.code == PERMISSION_DENIED or any(each in words for each in DENIED):
         return AccessDenied(f"{said}; check the user and password of the URL, and the user's roles")
@@ -144,10 +155,10 @@ def _error_of(status: Status) -> QuorateError:
         return SessionLost("etcd has ended the session")
     if "too large" in words or "too many operations" in words or "larger than max" in words:
         return LimitExceeded(f"{said}; write less at once, or raise the limit of the servers")
-    if status.code in REFUSALS:
-        return Rejected(said)
     if "database space exceeded" in words:
-        return Rejected(f"{said}; compact and defragment it, and disarm its alarm")
+        return NoSpace(f"{said}; compact and defragment it, and disarm its alarm")
+    if status.code in REFUSALS or "mvcc: required revision" in words:
+        return Rejected(said)
     return ConnectionLost(f"no answer of etcd came: {words}")
 
 
@@ -189,6 +200,27 @@ class Connection:
 
         call = self._line.call(b"/etcdserverpb.%s" % method.encode(), answer.append, end)
         call.send(request.SerializeToString(), last=True)
+        return reply
+
+    def renew(self, lease: int) -> Reply[int]:
+        """Renew a lease. Return its remaining seconds, which are not positive if it has ended.
+
+        Each renewal has its own stream. While a stream is open, `etcd grpc-proxy` renews at its own pace, and its
+        answer may stand for a renewal from before the request.
+        """
+        reply: Reply[int] = Reply()
+
+        def take(data: bytes) -> None:
+            if reply.set(message["LeaseKeepAliveResponse"].FromString(data).TTL):
+                call.finish()  # not with the request, or the proxy would not answer
+
+        def end(status: Status | None) -> None:
+            error = ConnectionLost("etcd has ended a stream") if status is None else _error_of(status)
+            if reply.fail(error):
+                self.fail(str(error))
+
+        call = self._line.call(b"/etcdserverpb.Lease/LeaseKeepAlive", take, end)
+        call.send(message["LeaseKeepAliveRequest"](ID=lease).SerializeToString())
         return reply
 
     def stream(self, method: str, on_message: Callable[[Any], None]) -> Callable[[Any], None]:

@@ -4,11 +4,13 @@ Recipes repeatedly ask for all changes after revision N, but most services keep 
 :class:`Mirror` follows a range while there are requests for it, and answers them from its events.
 
 A mirror starts with a state. A request for older events gets the answer that they are gone, and its caller reads the
-range again. This is not necessary if nothing has changed since then, or if the range is a single key.
+range again. This is not necessary if nothing has changed since then, or if the range is a single key of a
+service that reports only the latest state.
 """
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,7 +22,7 @@ from quorate.backends.reply import Reply
 from quorate.backends.service import Row
 from quorate.client.backend import Events
 from quorate.engine.slot import Turn
-from quorate.errors import ConnectionLost
+from quorate.errors import ConnectionLost, QuorateError
 from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["Change", "Mirror", "key_events", "permit_events"]
@@ -66,9 +68,23 @@ def permit_events(name: bytes) -> MakeEvents:
 
 @final
 class Mirror:
-    """Follows a range; see :class:`~quorate.backends.service.Feed`. Methods may be called from any thread."""
+    """Follows a range; see :class:`~quorate.backends.service.Feed`. Methods may be called from any thread.
 
-    def __init__(self, start: bytes, end: bytes, make_events: MakeEvents, after: int, hidden: bytes = b"\xff") -> None:
+    With ``every_change``, changes that the service has skipped count as gone.
+    """
+
+    def __init__(
+        self,
+        start: bytes,
+        end: bytes,
+        make_events: MakeEvents,
+        after: int,
+        hidden: bytes = b"\xff",
+        *,
+        every_change: bool = False,
+    ) -> None:
+        self._every_change = every_change
+        self._error: QuorateError | None = None  # why the watch has ended
         self.asked = time.monotonic()
         self.over = False
         self._key = start if end == start + b"\0" else None
@@ -89,23 +105,27 @@ class Mirror:
         with self._turn.taken():
             self.asked = time.monotonic()
             found = self._events_after(after)
-            if found is None:
+            if found is not None:
+                reply.set(found)
+            elif self._error is not None:
+                reply.fail(self._error)
+            else:
                 self._waiting = [each for each in self._waiting if not each[1].done]
                 self._waiting.append((after, reply))
-            else:
-                reply.set(found)
         return reply
 
     def nothing(self, after: int) -> Events:
         """Return the answer for a request without events before its timeout."""
-        return Events([], max(after, self._revision), False, 0)
+        revision = self._revision  # read it first: events may arrive while the request expires
+        is_behind = after < self._since or (self._events and self._events[-1].revision > after)
+        return Events([], after if is_behind else max(after, revision), False, 0)
 
     def _events_after(self, after: int) -> Events | None:
         if not self._revision:
             return None
         if after < self._since:
             return Events([], self._revision, True, self._since)
-        found = [event for event in self._events if event.revision > after]
+        found = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
         return Events(found, self._revision, False, 0) if found else None
 
     # The feed of the service
@@ -113,49 +133,59 @@ class Mirror:
     def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
         with self._turn.taken():
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
-            if self._revision:
-                self._advance(state, revision)
-                return
-            self._since = min(since, revision)
-            if self._key is not None and 0 < self._after < self._since:
-                # The latest state of a single key is enough.
-                row = state.get(self._key)
-                if row is None:
-                    self._events.append(_event(EventKind.DELETE, Row(self._key), self._since))
-                elif row.mod_revision > self._after:
-                    self._events.append(_event(EventKind.PUT, row, row.mod_revision))
-                self._since = self._after
-            self._rows, self._revision = state, revision
+            if not self._revision:
+                self._begin(state, min(since, revision))
+            elif not self._every_change:
+                self._record(self._rows, state, revision)
+            elif not self._is_unchanged(state, self._revision):
+                self._since = revision
+            self._rows, self._revision = state, max(revision, self._revision)
             self._answer()
         self.ready.set(None)
 
+    def _begin(self, state: dict[bytes, Row], since: int) -> None:
+        self._since = since
+        if self._key is None or not 0 < self._after < since:
+            return
+        if not self._is_unchanged(state, self._after):
+            if self._every_change:
+                return
+            row = state.get(self._key)
+            if row is None:
+                self._events.append(_event(EventKind.DELETE, Row(self._key), since))
+            else:
+                self._events.append(_event(EventKind.PUT, row, row.mod_revision))
+        self._since = self._after
+
+    def _is_unchanged(self, state: dict[bytes, Row], after: int) -> bool:
+        """Return whether a state proves that nothing has changed. In a larger range, a key may have come and gone."""
+        return self._key in state and state[self._key].mod_revision <= after
+
     def changed(self, rows: Sequence[Row], revision: int) -> None:
         with self._turn.taken():
-            state = dict(self._rows)
-            for row in rows:
-                if row.key.startswith(self._hidden):
-                    continue
-                if row.exists and row.version:
-                    state[row.key] = row
-                else:
-                    state.pop(row.key, None)
-            self._advance(state, revision)
+            rows = [row for row in rows if not row.key.startswith(self._hidden)]
+            before = {row.key: self._rows.pop(row.key) for row in rows if row.key in self._rows}
+            after = {row.key: row for row in rows if row.version}
+            # The events of a key depend only on that key, and those of a permit on all its entries.
+            others = {} if self._make_events is key_events else self._rows
+            self._record(others | before, others | after, revision)
+            self._rows.update(after)
+            self._revision = max(revision, self._revision)
+            self._answer()
 
-    def ended(self) -> None:
+    def ended(self, refusal: QuorateError | None = None) -> None:
+        error = self._error = refusal or ConnectionLost("the watch was interrupted; ask again")
         self.over = True
         self.ready.set(None)
         with self._turn.taken():
             waiting, self._waiting = self._waiting, []
         for _, reply in waiting:
-            reply.fail(ConnectionLost("the watch was interrupted; ask again"))
+            reply.fail(error)
 
-    def _advance(self, state: dict[bytes, Row], revision: int) -> None:
-        revision = max(revision, self._revision)
-        self._events += self._make_events(self._rows, state, revision)
+    def _record(self, before: dict[bytes, Row], after: dict[bytes, Row], revision: int) -> None:
+        self._events += self._make_events(before, after, max(revision, self._revision))
         while len(self._events) > EVENTS_MOST:
-            self._since = self._events.popleft().revision
-        self._rows, self._revision = state, revision
-        self._answer()
+            self._since = max(self._since, self._events.popleft().revision)
 
     def _answer(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -187,7 +217,7 @@ class Change(Reply[None]):
         super().__init__()
         self._after = after
         self._known = False
-        self.is_deletion = False
+        self.deleted: list[bytes] = []  # the keys that the change has deleted
 
     def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
         if self._known or since > self._after:
@@ -196,8 +226,8 @@ class Change(Reply[None]):
 
     def changed(self, rows: Sequence[Row], revision: int) -> None:
         if not self.done:
-            self.is_deletion = len(rows) == 1 and not rows[0].version
+            self.deleted = [row.key for row in rows if not row.version]
         self.set(None)
 
-    def ended(self) -> None:
+    def ended(self, refusal: QuorateError | None = None) -> None:
         self.set(None)

@@ -84,6 +84,10 @@ class Call:
         """Send a message. Any thread may call it."""
         self._connection.send(self, b"\0" + struct.pack(">I", len(message)) + message, last)
 
+    def finish(self) -> None:
+        """Tell the server that no more messages follow."""
+        self._connection.send(self, b"", True)
+
     def take(self, data: bytes) -> None:
         """Handle received bytes."""
         read = self._read
@@ -323,6 +327,8 @@ class Connection:
             return  # the call has ended in between
         call.unsent += data
         call.closes = last
+        if last and not call.unsent:
+            self._out += frame(http2.DATA, http2.END_STREAM, call.number, b"")
         self._continue(call)
 
     def _headers_of(self, call: Call) -> bytes:

@@ -14,7 +14,7 @@ from quorate.backends.command import Command, Compare, Operation, Part, body_of
 from quorate.backends.service import Committed, Found, Row, Write
 from quorate.store.views import Result, ResultFlag, Status
 
-__all__ = ["Needs", "Plan", "decide", "needs_of"]
+__all__ = ["Needs", "Plan", "decide", "deletions", "needs_of"]
 
 INT64_END = 1 << 63
 
@@ -54,8 +54,6 @@ def needs_of(command: Command) -> Needs:
     """Return the keys and ranges that a command needs. A single put needs none."""
     if command.part is not None:
         part = command.part
-        if command.operation is Operation.DELETE_RANGE:
-            return Needs((), (part,))
         if command.operation is Operation.PUT:
             return Needs(())
         return Needs((part.key,))
@@ -109,8 +107,6 @@ def _decide_single(
     result = _apply(part, rows, ranges, plan)
     if plan.status is Status.OK and isinstance(result, int):
         plan.number = int(result)
-    if part.operation is Operation.DELETE_RANGE and ranges[part].more:
-        plan.flags |= ResultFlag.MORE
     return plan
 
 
@@ -125,7 +121,7 @@ def _apply(part: Part, rows: Mapping[bytes, Row], ranges: Mapping[Part, Found], 
         if part.operation is Operation.RANGE:
             plan.expected += found.rows
             return found.rows, found.more
-        plan.writes += [Write(each.key, None, before=each) for each in found.rows]
+        plan.writes += deletions(part, found)
         return len(found.rows)
     assert row is not None, "the rows of all operations except puts were read"
     if part.operation is Operation.GET:
@@ -150,6 +146,12 @@ def _apply(part: Part, rows: Mapping[bytes, Row], ranges: Mapping[Part, Found], 
         return None
     plan.writes.append(Write(part.key, b"%d" % total, part.owned, row))
     return total
+
+
+def deletions(part: Part, found: Found) -> list[Write]:
+    """Return the writes that delete the rows of a range."""
+    span = (part.key, found.rows[-1].key + b"\0" if found.more and found.rows else part.end)
+    return [Write(row.key, None, before=row, span=span) for row in found.rows]
 
 
 def _number(row: Row) -> int | None:

@@ -12,32 +12,39 @@ An entry is read again before its grant is reported, because the session may hav
 entries as possible. The first waiter watches all entries, and any other waiter only the entry before its own. A granted
 session changes its entry if others wait behind it.
 
+Consul may end a session while its client still relies on it. There, each entry has a *marker* that belongs to no
+session, and that a release deletes too. A marker without its entry is a *lost* entry. It keeps its place in the queue
+until the service allows its removal; see `consul_guard.py`.
+
 This file first has pure functions, and then the flows that run commands in a
 :class:`~quorate.backends.client_session.ServiceSession`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from quorate.backends.command import Command, Operation
-from quorate.backends.service import Row, Write
+from quorate.backends.service import REFUSED, MarkingSession, Row, Write
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import SessionLost
+from quorate.errors import Indeterminate, NotHappened, SessionLost
 from quorate.store.views import Acquisition, EventKind, Permit, PermitKind, Result, ResultFlag, Status, WatchEvent
 
 if TYPE_CHECKING:
     from quorate.backends.client_session import ServiceSession
 
 __all__ = [
-    "OPERATIONS", "Entry", "Place", "acquisition_of", "entries_of", "events_between", "execute", "holder_of",
-    "holders_in", "obstacle_of", "permit_of", "standing",
+    "MARKER", "OPERATIONS", "Entry", "Place", "acquisition_of", "clear_lost", "entries_of", "events_between", "execute",
+    "holder_of", "holders_in", "is_entry", "obstacle_of", "permit_of", "standing",
 ]  # fmt: skip
 
+MARKER: Final = b".m1"
+"""The key of a marker is that of its entry with this suffix. Clients that know no markers ignore such keys."""
 OPERATIONS: Final = frozenset(
     {Operation.ACQUIRE, Operation.RELEASE, Operation.CANCEL, Operation.HOLDER_VALUE, Operation.FORCE_RELEASE}
 )
@@ -55,6 +62,8 @@ class Entry:
     acquisition: int
     since_ms: int
     value: bytes
+    is_lost: bool  # then ``row`` is its marker
+    has_marker: bool
 
     @property
     def token(self) -> int:
@@ -69,17 +78,25 @@ class Place:
     row: Row
 
 
-def _entry(row: Row) -> Entry | None:
-    """Return the entry in a row, or None if the row is not an entry."""
+def _entry(row: Row, keys: Container[bytes]) -> Entry | None:
+    """Return the entry in a row, or None if the row is not an entry. ``keys`` are those of the whole directory."""
+    key = row.key.removesuffix(MARKER)
+    if key != row.key and key in keys:
+        return None
     try:
-        kind, capacity, units, session, acquisition = row.key.rpartition(b"/")[2].split(b".")
+        kind, capacity, units, session, acquisition = key.rpartition(b"/")[2].split(b".")
         since, _, value = row.value.partition(b" ")
         return Entry(
             row, PermitKind(int(kind)), int(capacity), int(units), int(session, 16), int(acquisition, 16), int(since),
-            value,
+            value, key != row.key, key + MARKER in keys,
         )  # fmt: skip
     except ValueError:
         return None
+
+
+def is_entry(key: bytes) -> bool:
+    """Return whether a key in the directory of a permit is that of a holder or waiter."""
+    return not key.endswith(MARKER) and _entry(Row(key, b"0"), ()) is not None
 
 
 def entries_of(rows: Iterable[Row], key: bytes = b"") -> list[Entry]:
@@ -87,7 +104,8 @@ def entries_of(rows: Iterable[Row], key: bytes = b"") -> list[Entry]:
 
     With the ``key`` of an accepted entry, that entry defines the kind, and earlier entries of other kinds withdraw.
     """
-    found = [entry for row in rows if (entry := _entry(row)) is not None]
+    by_key = {row.key: row for row in rows}
+    found = [entry for row in by_key.values() if (entry := _entry(row, by_key)) is not None]
     found.sort(key=lambda entry: entry.token)
     model = next((entry for entry in found if entry.row.key == key), found[0] if found else None)
     return [entry for entry in found if model and (entry.kind, entry.capacity) == (model.kind, model.capacity)]
@@ -101,6 +119,15 @@ def holders_in(entries: Sequence[Entry]) -> int:
         if room < 0:
             return count
     return len(entries)
+
+
+def _living(entries: Sequence[Entry]) -> tuple[list[Entry], int]:
+    """Return the entries that are not lost, and how many of them are granted."""
+    living = [entry for entry in entries if not entry.is_lost]
+    holders = sum(not entry.is_lost for entry in entries[: holders_in(entries)])
+    while holders < holders_in(living) and not living[holders].has_marker:
+        holders += 1  # a client that writes no markers does not wait for lost entries either
+    return living, holders
 
 
 def obstacle_of(entries: Sequence[Entry], at: int) -> bytes | None:
@@ -120,13 +147,13 @@ def acquisition_of(entry: Entry, name: bytes, held: bool) -> Acquisition:
 
 def permit_of(name: bytes, entries: Sequence[Entry], limit: int) -> Permit | None:
     """Return the permit for operators, or None if it has no holder and no waiter."""
+    entries, holders = _living(entries)
     if not entries:
         return None
-    holders = holders_in(entries)
     return Permit(
         name=name, kind=entries[0].kind, capacity=entries[0].capacity,
         held=sum(entry.units for entry in entries[:holders]), holders=holders, waiters=len(entries) - holders,
-        token=entries[holders - 1].token,
+        token=entries[holders - 1].token if holders else 0,
         queue=tuple(acquisition_of(entry, name, at < holders) for at, entry in enumerate(entries[:limit])),
         forced_at=0, forced_token=0, forced_ms=0, reason=b"",
     )  # fmt: skip
@@ -143,8 +170,10 @@ def events_between(name: bytes, before: Sequence[Entry], after: Sequence[Entry],
             )
         )
 
-    held_before = {entry.row.key for entry in before[: holders_in(before)]}
-    held_after = {entry.row.key for entry in after[: holders_in(after)]}
+    before, holders_before = _living(before)
+    after, holders_after = _living(after)
+    held_before = {entry.row.key for entry in before[:holders_before]}
+    held_after = {entry.row.key for entry in after[:holders_after]}
     after_by_key = {entry.row.key: entry for entry in after}
     before_by_key = {entry.row.key: entry for entry in before}
     for entry in before:
@@ -199,7 +228,7 @@ def _acquire(client_session: ServiceSession, command: Command, until: float) -> 
         if not command.waits:
             # Read the entries first, so that a refused attempt writes nothing.
             found = yield from client_session.range(directory, prefix_end(directory), until, fresh=True)
-            refused = _refused(command, entries_of(found.rows))
+            refused = _refused(command, entries_of((yield from clear_lost(client_session, found.rows))))
             if refused is not None:
                 return refused
         key = b"%s%d.%d.%d.%x.%x" % (
@@ -210,20 +239,44 @@ def _acquire(client_session: ServiceSession, command: Command, until: float) -> 
         place = client_session.places[command.acquisition] = Place(command.name, done.rows[0])
         rows = done.seen
     if rows is None:
-        rows = (yield from client_session.range(directory, prefix_end(directory), math.inf)).rows
+        try:
+            rows = (yield from client_session.range(directory, prefix_end(directory), math.inf)).rows
+        except REFUSED:  # an entry of another user cannot be read
+            yield from _withdraw(client_session, command.acquisition)
+            raise
     mine = next((row for row in rows if row.key == place.row.key), None)
     if mine is None:
         raise SessionLost("the session was over before its place in the queue was known")
-    entries = entries_of(rows)
+    entries = entries_of((yield from clear_lost(client_session, rows)))
     held = entries[: holders_in(entries)]
     if any(entry.row.key == mine.key for entry in held):
         return _result(Status.OK, mine.create_revision, mine.create_revision, granted=True)
     refused = _refused(command, entries)
     if refused is not None:
-        yield from client_session.commit([], [Write(mine.key, None, before=mine, unique=True)], math.inf)
-        del client_session.places[command.acquisition]
+        yield from _withdraw(client_session, command.acquisition)
         return refused
     return _result(Status.QUEUED, mine.create_revision, mine.create_revision)
+
+
+def _withdraw(client_session: ServiceSession, acquisition: int) -> Flow[None]:
+    row = client_session.places[acquisition].row
+    yield from client_session.commit([], [Write(row.key, None, before=row, unique=True)], math.inf)
+    del client_session.places[acquisition]
+
+
+def clear_lost(client_session: ServiceSession, rows: Sequence[Row]) -> Flow[Sequence[Row]]:
+    """Remove the lost entries of a directory that no client relies on any more. Return the other rows."""
+    keys = {row.key for row in rows}
+    for lost in [entry for row in rows if row.key.endswith(MARKER) and (entry := _entry(row, keys)) is not None]:
+        entries = entries_of(rows, lost.row.key)
+        was_held = lost in entries[: holders_in(entries)]  # entries only move forward, so the others never were
+        session = yield client_session.ready
+        with contextlib.suppress(NotHappened, Indeterminate):  # the entry keeps its place until the next attempt
+            if not isinstance(session, MarkingSession) or (
+                yield session.remove_marker(lost.row, lost.session, was_held=was_held)
+            ):
+                rows = [row for row in rows if row is not lost.row]
+    return rows
 
 
 def _refused(command: Command, entries: Sequence[Entry]) -> Result | None:
@@ -243,15 +296,16 @@ def _force_release(client_session: ServiceSession, command: Command, until: floa
     directory = client_session.backend.directory(command.name)
     while True:
         found = yield from client_session.range(directory, prefix_end(directory), until, fresh=True)
-        entries = entries_of(found.rows)
+        entries = entries_of((yield from clear_lost(client_session, found.rows)))
         taken = [entry for entry in entries[: holders_in(entries)] if command.token in (0, entry.token)]
         if not taken:
             return _result(Status.NOT_HELD if entries else Status.NOT_FOUND, found.revision)
         writes = []
         for entry in taken:
             writes.append(Write(entry.row.key, None, before=entry.row, unique=True))
-            note = client_session.backend.revocation(entry.session, entry.acquisition)
-            writes.append(Write(note, command.reason, before=Row(note), unique=True))
+            if not entry.is_lost:
+                note = client_session.backend.revocation(entry.session, entry.acquisition)
+                writes.append(Write(note, command.reason, before=Row(note), unique=True))
         done = yield from client_session.commit([entry.row for entry in taken], writes, until)
         if done.revision:
             return _result(Status.OK, done.revision, len(taken))
@@ -293,7 +347,8 @@ def holder_of(client_session: ServiceSession, name: bytes, token: int, until: fl
     """Return the entry that holds a permit with this token. It holds the permit as long as it exists."""
     directory = client_session.backend.directory(name)
     entries = entries_of((yield from client_session.range(directory, prefix_end(directory), until, fresh=True)).rows)
-    return next((entry.row for entry in entries[: holders_in(entries)] if entry.token == token), None)
+    living, holders = _living(entries)
+    return next((entry.row for entry in living[:holders] if entry.token == token), None)
 
 
 def _result(status: Status, revision: int = 0, number: int = 0, body: bytes = b"", *, granted: bool = False) -> Result:

@@ -22,7 +22,7 @@ from quorate.client.flow import Flow, Pause, Step
 from quorate.engine.slot import Slot
 from quorate.errors import RequestTimeout
 
-__all__ = ["Reply", "carry", "failed", "settled"]
+__all__ = ["Reply", "carry", "failed", "no_pause", "settled"]
 
 T = TypeVar("T")
 
@@ -158,6 +158,11 @@ def failed(error: BaseException) -> Reply[Any]:
     reply: Reply[Any] = Reply()
     reply.fail(error)
     return reply
+
+
+def no_pause(seconds: float, call: Callable[[], Any]) -> None:
+    """The timer of :func:`carry` for flows without pauses."""
+    raise AssertionError("these flows never pause")
 
 
 def carry(flow: Flow[T], at: Callable[[float, Callable[[], Any]], Any], reply: Reply[T] | None = None) -> Reply[T]:

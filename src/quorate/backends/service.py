@@ -19,16 +19,45 @@ Rules for all methods:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from enum import Enum
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from quorate.backends.reply import Reply
 from quorate.client.capabilities import Capabilities
-from quorate.errors import AccessDenied, Rejected
+from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected
 
-__all__ = ["REFUSED", "Committed", "Feed", "Found", "Row", "Service", "Session", "Write"]
+__all__ = [
+    "DELETE_ROWS", "OWN", "REFUSED", "Committed", "Feed", "Found", "KeyReserved", "MarkingSession", "NoSpace", "Row",
+    "Service", "Session", "Use", "Write",
+]  # fmt: skip
 
-REFUSED: Final = (AccessDenied, Rejected)
-"""Errors after which a repeated request would fail too. The request was not applied."""
+OWN: Final = b".quorate/backend/"
+"""The prefix of this package's keys in a namespace. They are hidden from clients."""
+DELETE_ROWS: Final = 10_000
+"""The most keys of a range that one command deletes, as in a Quorate cluster."""
+
+
+class NoSpace(Rejected):
+    """The service is full. It accepts only reads, and transactions that consist of deletions."""
+
+
+class KeyReserved(NotHappened):
+    """A key cannot get a new owner yet, because its last owner may not know that it has lost its session."""
+
+
+REFUSED: Final = (AccessDenied, Rejected, KeyReserved)
+"""Errors after which a request that is repeated at once would fail too. The request was not applied."""
+
+
+class Use(Enum):
+    """The purpose of a session."""
+
+    READING = "reading"
+    """It only reads and watches, and needs no right to write. The service need not know it, and its id may be 0."""
+    SHARED = "shared"
+    """The recipes of a client share it."""
+    PRIVATE = "private"
+    """A caller has opened it, and may rely on being the only owner of its keys until the deadline."""
 
 
 class Row(NamedTuple):
@@ -60,7 +89,8 @@ class Write(NamedTuple):
 
     ``owned``: the key belongs to the session and is deleted with it. ``before`` is the row before the write, or None if
     it was not read. It saves the service a read. It is a guard only if it is also in ``expected``. ``unique``: no key
-    of this name is ever created again, so that its rows need no stamp.
+    of this name is ever created again, so that its rows need no stamp. ``span``: the transaction deletes all keys
+    of this range, so a service may replace these writes by one operation.
     """
 
     key: bytes
@@ -68,6 +98,7 @@ class Write(NamedTuple):
     owned: bool = False
     before: Row | None = None
     unique: bool = False
+    span: tuple[bytes, bytes] | None = None
 
 
 class Found(NamedTuple):
@@ -109,8 +140,8 @@ class Feed(Protocol):
         A deleted key is a row with the revision of its deletion as ``mod_revision``, its last value and version 0.
         """
 
-    def ended(self) -> None:
-        """Handle the end of the watch, for example after the loss of the session. The caller has to start a new one."""
+    def ended(self, refusal: QuorateError | None = None) -> None:
+        """Handle the end of the watch. Without a ``refusal``, the caller has to start a new one."""
 
 
 class Session(Protocol):
@@ -150,6 +181,9 @@ class Session(Protocol):
         With ``keys_only``, the rows may have only their keys.
         """
 
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        """Return the rows that the deletion of a range applies to, by a fresh read. They need not have values."""
+
     def commit(
         self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
@@ -171,8 +205,23 @@ class Session(Protocol):
         """End the session and delete its keys, even if the client already considers it lost."""
 
 
+@runtime_checkable
+class MarkingSession(Protocol):
+    """A session of a service that may end it before its deadline. It writes a marker beside each entry of a permit."""
+
+    def remove_marker(self, marker: Row, session: int, *, was_held: bool) -> Reply[bool]:
+        """Delete the marker of a lost entry unless its ``session`` may still rely on it. Return whether it is gone."""
+
+
 class Service(Protocol):
     """One of the services, with its addresses and credentials."""
+
+    least_ttl: float
+    """The shortest time to live that the servers accept, or 0 until they have refused a shorter one."""
+    reads_in_session: bool
+    """Reads need a session of the service, and use the shared one instead of one for ``Use.READING``."""
+    page_rows: int
+    """The most values to read within one timeout if each needs its own request, or 0."""
 
     @property
     def capabilities(self) -> Capabilities:
@@ -182,7 +231,7 @@ class Service(Protocol):
     def trouble(self) -> str:
         """Why no server can be used now, for users. Empty if one can."""
 
-    def open(self, ttl: float, label: str, report: Callable[[str], None]) -> Reply[Session]:
+    def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
         """Open a session. Wait for a server without a timeout.
 
         ``report`` is called with ``"suspended"`` when no server can be reached, with ``"connected"`` when one can be

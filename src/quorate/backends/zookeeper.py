@@ -1,6 +1,6 @@
 """ZooKeeper as a service, over kazoo.
 
-zookeeper_names.py stores the keys as nodes.
+`zookeeper_names.py` stores the keys as nodes, `zookeeper_scan.py` reads ranges, and `zookeeper_writer.py` writes.
 
 **Revisions** are ZooKeeper's transaction ids: `czxid` and `mzxid` of a node.
 
@@ -15,24 +15,42 @@ is a third of the timeout early. Half a tick is at most a quarter of the timeout
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import logging
 import re
 import socket
 import ssl
 import threading
 import time
-import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, final
 
-from quorate.backends.reply import Reply, carry, failed
-from quorate.backends.service import Committed, Feed, Found, Row, Write
+from kazoo.client import KazooClient
+from kazoo.exceptions import (
+    AuthFailedError,
+    ConnectionClosedError,
+    ConnectionDropped,
+    ConnectionLoss,
+    NoAuthError,
+    NoNodeError,
+    SASLException,
+    SessionClosedRequireSaslError,
+    SessionExpiredError,
+    SessionMovedError,
+)
+from kazoo.protocol.serialization import Connect
+from kazoo.protocol.states import KazooState, WatchedEvent
+
+from quorate.backends.reply import Reply, carry, failed, no_pause
+from quorate.backends.service import Committed, Feed, Found, Row, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
-from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
-from quorate.backends.zookeeper_watch import Watch, no_pause
-from quorate.backends.zookeeper_wire import CreateContainer, Handler
+from quorate.backends.zookeeper_names import directory_of, generation_of, path_of, row_of
+from quorate.backends.zookeeper_scan import PAGE_ROWS, Scan
+from quorate.backends.zookeeper_watch import Watch
+from quorate.backends.zookeeper_wire import Handler
+from quorate.backends.zookeeper_writer import Writer
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.errors import (
@@ -42,38 +60,10 @@ from quorate.errors import (
     Indeterminate,
     LimitExceeded,
     NoQuorum,
-    QuorateError,
-    Rejected,
     SessionLost,
 )
 
-try:
-    from kazoo.client import KazooClient
-    from kazoo.exceptions import (
-        AuthFailedError,
-        BadVersionError,
-        ConnectionClosedError,
-        ConnectionDropped,
-        ConnectionLoss,
-        KazooException,
-        NoAuthError,
-        NodeExistsError,
-        NoNodeError,
-        RolledBackError,
-        RuntimeInconsistency,
-        SessionExpiredError,
-        SessionMovedError,
-    )
-    from kazoo.protocol.serialization import CheckVersion, Connect, Create, Delete, SetData, Transaction
-    from kazoo.protocol.states import KazooState, WatchedEvent
-    from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
-except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
-
-__all__ = ["ZooKeeper"]
-
-GENERATIONS: Final = 256
-"""Generation nodes of a namespace. With more of them, fewer transactions conflict by chance."""
+__all__ = ["ZooKeeper", "ZooKeeperSession"]
 
 REQUEST_BYTES: Final = 1_000_000
 """ZooKeeper closes the connection on a request above jute.maxbuffer, which is 1 MiB."""
@@ -87,10 +77,13 @@ MARGIN_SHARE: Final = 1 / 3
 SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
-EPHEMERAL_FLAG: Final = 1
-CONTAINER_FLAG: Final = 4
+COMMAND_SECONDS: Final = 2.0
 TTL_LEAST: Final = 0.1
 """The shortest timeout to try. No server accepts a shorter one, and connecting takes longer."""
+
+SASL_REQUIRED: Final = (
+    "ZooKeeper requires SASL; write zookeeper://user:password@host/prefix?sasl=digest-md5, or ?sasl=gssapi for Kerberos"
+)
 
 T = TypeVar("T")
 
@@ -99,7 +92,7 @@ _kazoo_log = logging.getLogger("quorate.backends.kazoo")
 _kazoo_log.setLevel(logging.ERROR)  # it warns of each attempt to connect, and the errors of calls have the reason
 
 
-def _settle(reply: Reply[Any], result: Any, session: _Session) -> None:
+def _settle(reply: Reply[Any], result: Any, session: ZooKeeperSession) -> None:
     """Settle a reply with the result of kazoo. The calling flow handles kazoo's own exceptions about nodes."""
     error = result.exception
     if error is None:
@@ -108,6 +101,8 @@ def _settle(reply: Reply[Any], result: Any, session: _Session) -> None:
         reply.fail(SessionLost("the ZooKeeper session is over", outcome=Indeterminate("it may have been done")))
     elif isinstance(error, (ConnectionLoss, SessionMovedError, RuntimeError)):  # see `_read_answer` for RuntimeError
         reply.fail(ConnectionLost("the connection to ZooKeeper ended before the answer came"))
+    elif isinstance(error, SessionClosedRequireSaslError):
+        reply.fail(AccessDenied(SASL_REQUIRED))
     elif isinstance(error, (NoAuthError, AuthFailedError)):
         reply.fail(AccessDenied(f"ZooKeeper refused the request: {type(error).__name__}; check user and password"))
     else:
@@ -122,7 +117,7 @@ def _too_short(wanted: float, least: float) -> LimitExceeded:
 
 
 @final
-class _Session:
+class ZooKeeperSession:
     """See :class:`~quorate.backends.service.Session`. In ZooKeeper each session has its own connection."""
 
     def __init__(self, service: ZooKeeper, ttl: float, report: Callable[[str], None]) -> None:
@@ -145,6 +140,11 @@ class _Session:
         self.client._connection._read_response = self._read_answer
         self._expand = self.client._connection._expand_client_hosts
         self.client._connection._expand_client_hosts = self._resolve
+        self._authenticate = self.client._connection._authenticate_with_sasl
+        self.client._connection._authenticate_with_sasl = self._log_in
+        self._denial = "ZooKeeper refused the user or password"
+        self._heard = 0.0  # when the last answer arrived
+        self._writer = Writer(self, service)
         self.client.add_listener(self._handle_state)
         self.client.start_async()
 
@@ -164,6 +164,9 @@ class _Session:
             timeout /= 2  # leave time for another server before the session expires
         try:
             answer = self._invoke(timeout, request, xid)
+        except SessionClosedRequireSaslError as error:
+            self._denial = SASL_REQUIRED
+            raise AuthFailedError from error
         except Exception as error:
             self._handler.trouble = f"a server did not accept the connection: {error or type(error).__name__}"
             raise
@@ -173,8 +176,20 @@ class _Session:
             self._confirmed = max(self._confirmed, began)
         return answer
 
+    def _log_in(self, host: str, timeout: float) -> None:
+        """Log in by SASL. Raise only errors that kazoo handles."""
+        try:
+            self._authenticate(host, timeout)
+        except (AuthFailedError, SASLException, SessionClosedRequireSaslError) as error:
+            if self.id and isinstance(error.__cause__, ConnectionDropped):
+                raise error.__cause__ from None  # the same login has worked before, so try another server
+            reason = error.__cause__ or type(error).__name__
+            self._denial = f"the SASL login to ZooKeeper failed: {reason}; check the user and password, or the ticket"
+            raise AuthFailedError from error
+
     def _read_answer(self, *arguments: Any) -> Any:
         """Connect again when an answer is missing. kazoo raises RuntimeError, which would end its thread."""
+        self._heard = time.monotonic()
         try:
             return self._read_response(*arguments)
         except RuntimeError as error:
@@ -195,24 +210,31 @@ class _Session:
         if state == KazooState.LOST:
             self._end_lost_session()
         elif not self.opened.done:
-            self._open()
+            # kazoo reports the connection before it logs in. The first answer shows whether the server accepts it.
+            self.call("sync_async", "/").then(self._open)
         else:
             self._report("connected" if state == KazooState.CONNECTED else "suspended")
             for watch in list(self._watches):
                 watch.refresh()
 
-    def _open(self) -> None:
-        if self.ttl > self._wanted * 1.001:
+    def _open(self, answered: Reply[Any]) -> None:
+        if isinstance(answered.error, AccessDenied):
+            self.opened.fail(answered.error)
+            self.close()
+        elif answered.error is not None:
+            return  # the next connection tries again
+        elif self.ttl > self._wanted * 1.001:
+            self._service.least_ttl = self.ttl
             self.opened.fail(_too_short(self._wanted, self.ttl))
             self.close()
-            return
-        self.id = self.client.client_id[0] & (1 << 63) - 1
-        self.opened.set(self)
+        else:
+            self.id = self.client._session_id & (1 << 63) - 1
+            self.opened.set(self)
 
     def _end_lost_session(self) -> None:
         denied = self.client.client_state == "AUTH_FAILED"
         self.close()
-        self.opened.fail(AccessDenied("ZooKeeper refused the user or password") if denied else SessionLost())
+        self.opened.fail(AccessDenied(self._denial) if denied else SessionLost())
         self._report("lost")
 
     def close(self) -> Reply[None]:
@@ -244,7 +266,7 @@ class _Session:
         elif self._renewing_since is None:
             self._renewing_since = time.monotonic()
             self.call("sync_async", "/").then(self._renewed)
-        elif time.monotonic() - self._renewing_since > max(self.ttl * SILENCE_SHARE, SILENCE_SECONDS):
+        elif time.monotonic() - max(self._renewing_since, self._heard) > max(self.ttl * SILENCE_SHARE, SILENCE_SECONDS):
             self._renewing_since = None
             with contextlib.suppress(OSError, AttributeError):  # it is being closed
                 self.client._connection._socket.shutdown(socket.SHUT_RDWR)
@@ -259,6 +281,21 @@ class _Session:
         if not self.client.connected:
             return failed(NoQuorum(f"no server of {self._service.url.shown} can be reached"))
         return self._sent(getattr(self.client, method)(*arguments, **options), method == "sync_async")
+
+    def write(self, request: Any) -> Reply[Any]:
+        """Send a write request without kazoo's slower methods."""
+        result = self._handler.async_result()
+        self.client._call(request, result)
+        return self._sent(result, True)
+
+    def describe_server(self) -> str:
+        """Wait for the answer to the command `srvr`. kazoo's own method leaks its socket if there is none."""
+        current = self.client._connection._socket
+        name = getattr(current, "server_hostname", "")
+        with contextlib.closing(self._handler.create_connection(current.getpeername()[:2], self.ttl, name)) as line:
+            line.settimeout(COMMAND_SECONDS)
+            line.sendall(b"srvr")
+            return str(line.recv(4096), errors="replace")
 
     def _sent(self, result: Any, proves: bool) -> Reply[Any]:
         sent = time.monotonic()
@@ -289,7 +326,7 @@ class _Session:
     # Reading
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        return self._run(self._get(keys, fresh, stamped))
+        return self._run(self._get(keys, fresh or self._is_behind, stamped))
 
     def _get(self, keys: Sequence[bytes], fresh: bool, stamped: bool) -> Flow[Found]:
         # Send everything at once. ZooKeeper answers the requests of a session in order.
@@ -316,51 +353,22 @@ class _Session:
         return Found(rows, revision or self.client.last_zxid)
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
-        return self._run(self._range(start, end, limit, fresh, keys_only))
+        return self._run(Scan(self, self._service, start, end).read(limit, fresh or self._is_behind, keys_only))
 
-    def _range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
-        synced = self.call("sync_async", "/") if fresh else None
-        directories = [base_of(start, end)]
-        names: list[bytes] = []
-        revision = 0
-        while directories:
-            asked = [(parts, self.call("get_children_async", directory_of(parts) or "/")) for parts in directories]
-            directories = []
-            if synced is not None:
-                yield synced
-                synced = None
-            for parts, reply in asked:
-                try:
-                    children = yield reply
-                except NoNodeError:
-                    children = []
-                revision = revision or self.client.last_zxid
-                for key, below in children_of(parts, children, start, end):
-                    if below:
-                        directories.append([*parts, key])
-                    else:
-                        names.append(key)
-        names.sort()
-        more = 0 < limit < len(names)
-        names = names[:limit] if limit else names
-        if keys_only:
-            return Found([Row(key) for key in names], revision, more)
-        replies = [(key, self.call("get_async", path_of(key))) for key in names]
-        rows = []
-        for key, reply in replies:
-            try:
-                value, stat = yield reply
-            except NoNodeError:
-                continue  # deleted in between
-            rows.append(row_of(key, value, stat, None))
-        return Found(rows, revision, more)
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        return self._run(Scan(self, self._service, start, end).deletable(limit))
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether another session of the client has written something that this one's server may not have."""
+        return bool(self.client.last_zxid < self._service.revision)
 
     # Writing
 
     def commit(
         self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
-        size = sum(len(write.key) + len(write.value or b"") + 100 for write in writes)
+        size = sum(len(path_of(write.key)) + len(write.value or b"") + 100 for write in writes)
         if size > REQUEST_BYTES:
             return failed(
                 LimitExceeded(
@@ -368,160 +376,12 @@ class _Session:
                     "write less at once"
                 )
             )
-        return self._run(self._commit(expected, writes, look))
-
-    def _commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None
-    ) -> Flow[Committed]:
-        rows = {row.key: row for row in expected}
-        known = {write.key: write.before for write in writes}  # corrected after errors
-        while True:
-            steps = list(self._steps(rows, writes, known))
-            if not self.client.connected or self.over:
-                yield self.call("sync_async", "/")  # raises the reason
-                continue
-            committing = self._request(Transaction([operation for _, _, operation in steps]))
-            # This request follows at once, so its answer has the state after the transaction.
-            listing = None if look is None else self.call("get_children_async", directory_of(base_of(*look)) or "/")
-            results = yield committing
-            revision = self.client.last_zxid
-            wrong = [at for at, result in enumerate(results) if isinstance(result, KazooException)]
-            if not wrong:
-                break
-            at = next(
-                (at for at in wrong if not isinstance(results[at], (RolledBackError, RuntimeInconsistency))), wrong[0]
-            )
-            (purpose, key, operation), error = steps[at], results[at]
-            if isinstance(error, (NoAuthError, AuthFailedError)):
-                raise AccessDenied(f"ZooKeeper does not allow to write {operation.path}: {type(error).__name__}")
-            if purpose == "generation" and isinstance(error, NoNodeError):
-                yield from self._make_directory(operation.path.rpartition("/")[0])
-                missing = [step.path for purpose, _, step in steps if purpose == "generation"]
-                yield from self._make(*missing, container=False)
-            elif purpose in ("create", "absent") and isinstance(error, NoNodeError):
-                yield from self._make_directory(operation.path.rpartition("/")[0])
-            elif not isinstance(error, (BadVersionError, NoNodeError, NodeExistsError)):
-                raise Rejected(f"ZooKeeper refused to write {operation.path}: {type(error).__name__} {error}".rstrip())
-            elif key in rows:
-                return Committed(0)
-            else:
-                # The row was not read or has changed. It is not expected, so read it and try again.
-                unread = [key, *(key for key, row in known.items() if row is None)]
-                known.update((row.key, row) for row in (yield from self._get(unread, False, False)).rows)
-        done = self._committed(steps, results, writes, known, revision)
-        if look is None or listing is None:
-            return done
-        try:
-            names = yield listing
-        except (QuorateError, KazooException):
-            return done  # the transaction is committed even if this request failed
-        keys = [key for key, _ in children_of(base_of(*look), names, *look)]
-        alone = tuple(row for row in done.rows if row.exists and [row.key] == keys)
-        return done._replace(seen=alone) if alone else done  # otherwise other rows would have to be read
-
-    def _steps(
-        self, expected: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row | None]
-    ) -> Iterator[tuple[str, bytes, Any]]:
-        """Yield (purpose, key, operation) for each operation of the transaction."""
-        written = {write.key for write in writes}
-        checked = set()
-        for row in expected.values():
-            path = path_of(row.key)
-            if row.exists and row.stamp is not None:
-                generation = self._service.generation(path)
-                if generation not in checked:  # if two stamps differ, the transaction fails and starts again
-                    checked.add(generation)
-                    yield "check", row.key, CheckVersion(generation, row.stamp)
-            if row.key in written:
-                continue
-            if row.exists:
-                yield "check", row.key, CheckVersion(path, row.version - 1)
-            else:
-                yield "absent", row.key, self._create(path, b"")
-                yield "check", row.key, Delete(path, -1)
-        generations = set()
-        for write in writes:
-            path = path_of(write.key)
-            guard = expected.get(write.key)
-            before = guard or known[write.key]
-            version = guard.version - 1 if guard is not None else -1
-            if write.value is None:
-                if before is None or before.exists:
-                    yield "delete", write.key, Delete(path, version)
-                elif guard is not None:
-                    yield "absent", write.key, self._create(path, b"")
-                    yield "check", write.key, Delete(path, -1)
-                continue
-            exists = not write.owned if before is None else before.exists
-            owner = self.id if write.owned else 0
-            if exists and (before is None or before.session == owner):
-                yield "set", write.key, SetData(path, write.value, version)
-                continue
-            if exists:
-                yield "delete", write.key, Delete(path, version)  # because a node cannot change its owner
-            yield "create", write.key, self._create(path, write.value, write.owned)
-            if not write.unique:
-                generations.add(self._service.generation(path))
-        for path in generations:
-            yield "generation", b"", SetData(path, b"", -1)
-
-    def _create(self, path: str, value: bytes, owned: bool = False) -> Any:
-        return Create(path, value, self._service.acl or OPEN_ACL_UNSAFE, EPHEMERAL_FLAG if owned else 0)
-
-    def _request(self, request: Any) -> Reply[Any]:
-        """Send a write request without kazoo's slower methods."""
-        result = self._handler.async_result()
-        self.client._call(request, result)
-        return self._sent(result, True)
-
-    def _committed(
-        self,
-        steps: Sequence[tuple[str, bytes, Any]],
-        results: Sequence[Any],
-        writes: Sequence[Write],
-        known: dict[bytes, Row | None],
-        revision: int,
-    ) -> Committed:
-        """Return the rows after the transaction."""
-        stats = {operation.path: result for (_, _, operation), result in zip(steps, results, strict=True)}
-        revision = next((stat.mzxid for stat in stats.values() if hasattr(stat, "mzxid")), revision)
-        rows = []
-        for write in writes:
-            path = path_of(write.key)
-            stat: Any = stats.get(path)
-            if write.value is None:
-                rows.append(Row(write.key))
-            elif hasattr(stat, "mzxid"):
-                before = known[write.key]
-                rows.append(row_of(write.key, write.value, stat, None if before is None else before.stamp))
-            else:
-                generation = stats.get(self._service.generation(path))
-                stamp = None if generation is None else generation.version
-                owner = self.id if write.owned else 0
-                rows.append(Row(write.key, write.value, revision, revision, 1, owner, stamp))
-        return Committed(revision, tuple(rows))
-
-    def _make_directory(self, path: str) -> Flow[None]:
-        """Create a directory and its parents."""
-        try:
-            yield from self._make(path, container=True)
-        except NoNodeError:
-            yield from self._make_directory(path.rpartition("/")[0])
-            yield from self._make_directory(path)
-
-    def _make(self, *paths: str, container: bool) -> Flow[None]:
-        """Create nodes unless they exist."""
-        kind, flags = (CreateContainer, CONTAINER_FLAG) if container else (Create, 0)
-        acl = self._service.acl or OPEN_ACL_UNSAFE
-        replies = [self._request(kind(path, b"", acl, flags)) for path in paths if path]
-        for reply in replies:
-            with contextlib.suppress(NodeExistsError):
-                yield reply
+        return self._run(self._writer.commit(expected, writes, look))
 
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = Watch(self, start, end, feed)
+        watch = Watch(self, self._service, start, end, feed)
         self._watches.add(watch)
         if self.over:
             watch.end()
@@ -540,19 +400,42 @@ class _Session:
             watch.handle_event(event)
 
 
+def _sasl_options(url: ServiceUrl) -> dict[str, str] | None:
+    """Return kazoo's options for the URL option ``sasl``."""
+    mechanism = url.choice("sasl", "digest-md5", "gssapi")
+    if mechanism is None:
+        return None
+    if importlib.util.find_spec("puresasl") is None:
+        raise ConfigError("SASL needs the package pure-sasl: pip install pure-sasl")
+    if mechanism == "gssapi":
+        if importlib.util.find_spec("kerberos") is None:
+            raise ConfigError("sasl=gssapi needs the package kerberos: pip install kerberos")
+        return {"mechanism": "GSSAPI"} | ({"principal": url.user} if url.user else {})
+    if not url.user or not url.password:
+        raise ConfigError(f"{url.shown}: sasl=digest-md5 needs a user and a password; write user:password@host")
+    return {"mechanism": "DIGEST-MD5", "username": url.user, "password": url.password}
+
+
 @final
 class ZooKeeper:
     """See :class:`~quorate.backends.service.Service`."""
 
+    reads_in_session = True
+    page_rows = PAGE_ROWS
+
     def __init__(self, url: ServiceUrl) -> None:
         self.url: Final = url
-        self.acl: Final = None if url.user is None else [make_digest_acl(url.user, url.password or "", all=True)]
+        self.least_ttl = 0.0
+        self.revision = 0  # of the latest write of this client
+        self.sasl: Final = _sasl_options(url)
+        self.inherits_acl: Final = url.choice("acl", "private", "inherit") == "inherit"
+        self._has_warned = False
         self._context = context_of(url)
         if self._context is not None:  # accept the same certificates as kazoo
             self._context.load_default_certs()
             self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        self._root = directory_of(url.namespace.encode().split(b"/")[:-1])
-        self._sessions: set[_Session] = set()
+        self.root: Final = directory_of(url.namespace.encode().split(b"/")[:-1])
+        self._sessions: set[ZooKeeperSession] = set()
         self._over = threading.Event()
         self._renewer: threading.Thread | None = None
 
@@ -566,25 +449,39 @@ class ZooKeeper:
 
     def generation(self, path: str) -> str:
         """Return the path of the generation node of a node."""
-        return f"{self._root}/.quorate/backend/generations/{zlib.crc32(path.encode()) % GENERATIONS}"
+        return generation_of(self.root, path)
+
+    def skip_protected(self, path: str, base: str) -> None:
+        """Leave out a node that the user may not read, in a range in the directory ``base``, or raise AccessDenied.
+
+        Recipes must see all their nodes: a lock whose holder is left out would be granted again.
+        """
+        if path == base or ".quorate" in base.split("/"):
+            raise AccessDenied(f"ZooKeeper does not allow reading {path}: NoAuthError; check user and password")
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("ranges and watches leave out the nodes that this user may not read, such as %s", path)
 
     def client(self, ttl: float) -> Any:
         """Return a client of kazoo that is not started."""
         url = self.url
-        credentials = [] if url.user is None else [("digest", f"{url.user}:{url.password or ''}")]
+        credentials = [] if url.user is None or self.sasl else [("digest", f"{url.user}:{url.password or ''}")]
         return KazooClient(
             ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in url.hosts),
             timeout=ttl,
             handler=Handler(len(url.hosts), self._context),
             auth_data=credentials,
+            sasl_options=self.sasl,
             connection_retry={"max_tries": -1, "delay": 0.05, "max_delay": 0.25},
             logger=_kazoo_log,
         )
 
-    def open(self, ttl: float, label: str, report: Callable[[str], None]) -> Reply[ServiceSession]:
+    def open(
+        self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED
+    ) -> Reply[ServiceSession]:
         if ttl < TTL_LEAST:
             return failed(_too_short(ttl, 4.0))
-        session = _Session(self, ttl, report)
+        session = ZooKeeperSession(self, ttl, report)
         self._sessions.add(session)
         if self._renewer is None:
             self._renewer = threading.Thread(target=self._renew_sessions, name="quorate-zookeeper", daemon=True)
@@ -599,13 +496,12 @@ class ZooKeeper:
             for session in list(self._sessions):
                 session.renew()
 
-    def forget(self, session: _Session) -> None:
+    def forget(self, session: ZooKeeperSession) -> None:
         """Remove a session that has ended."""
         self._sessions.discard(session)
 
     def status(self) -> Reply[dict[str, Any]]:
         reply: Reply[dict[str, Any]] = Reply()
-        # kazoo waits for the answer.
         threading.Thread(target=lambda: reply.set(self._status()), name="quorate-zookeeper-status", daemon=True).start()
         return reply
 
@@ -614,7 +510,7 @@ class ZooKeeper:
         version = None
         if session is not None:
             with contextlib.suppress(Exception):  # the command may be forbidden
-                version = re.search(r"version: ([\d.]+)", session.client.command(b"srvr"))
+                version = re.search(r"version: ([\d.]+)", session.describe_server())
         return {
             "service": "zookeeper",
             "version": "" if version is None else version[1],

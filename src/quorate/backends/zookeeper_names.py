@@ -5,22 +5,28 @@ Slashes in a key make directories, and the last part is a node whose name ends w
     billing/config/rate         /billing/config/rate=
     .quorate/queue/jobs/i/7/c   /.quorate/queue/jobs/i/7%2Fc=
 
-So a key and a directory never have the same name, and nodes of other programs are not read as keys. Below `.quorate/`
-only the first directories exist, because recipes read and watch them as a whole. Directories are containers, which
-ZooKeeper deletes when they are empty.
+So a key and a directory never have the same name, and names that this rule cannot produce are ignored. Below
+`.quorate/` only the first directories exist, because recipes read and watch them as a whole. Directories are
+containers, which ZooKeeper deletes when they are empty.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
-from typing import Any
+import re
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from quorate.backends.service import Row
 from quorate.client.keys import prefix_end
 
-__all__ = ["base_of", "children_of", "directory_of", "path_of", "row_of"]
+__all__ = ["base_of", "children_of", "directory_of", "generation_of", "path_of", "row_of"]
+
+GENERATIONS: Final = 256
+"""Generation nodes of a namespace. With more of them, fewer transactions conflict by chance."""
+PLAIN_LEAF: Final = re.compile(r"[A-Za-z0-9_.~-]*=")
 
 
 def _node_name(name: bytes) -> str:
@@ -71,7 +77,20 @@ def _overlaps(prefix: bytes, start: bytes, end: bytes) -> bool:
     return (not last or last > start) and (not end or prefix < end)
 
 
-def children_of(parts: Sequence[bytes], names: Sequence[str], start: bytes, end: bytes) -> Iterator[tuple[bytes, bool]]:
+def _is_leaf(name: str, key: bytes, depth: int) -> bool:
+    """Return whether a key is stored under this name. "YQ==" and "%61=" are names of other programs."""
+    if PLAIN_LEAF.fullmatch(name):
+        return True
+    parts, leaf = _split(key)
+    return len(parts) == depth and quote_from_bytes(leaf, safe="") == name[:-1]
+
+
+def generation_of(root: str, path: str) -> str:
+    """Return the path of the generation node that clients with the directory ``root`` use for a node."""
+    return f"{root}/.quorate/backend/generations/{zlib.crc32(path.encode()) % GENERATIONS}"
+
+
+def children_of(parts: Sequence[bytes], names: Iterable[str], start: bytes, end: bytes) -> Iterator[tuple[bytes, bool]]:
     """Yield the children of a directory in a range: (name, True) for a directory, and (key, False) for a key."""
     prefix = b"".join(part + b"/" for part in parts)
     for name in names:
@@ -79,11 +98,11 @@ def children_of(parts: Sequence[bytes], names: Sequence[str], start: bytes, end:
             continue  # reserved by ZooKeeper
         if name.endswith("="):
             key = prefix + unquote_to_bytes(name[:-1])
-            if start <= key and (not end or key < end):
+            if start <= key and (not end or key < end) and _is_leaf(name, key, len(parts)):
                 yield key, False
         else:
             below = b"" if name == "%" else unquote_to_bytes(name)
-            if _overlaps(prefix + below + b"/", start, end):
+            if _node_name(below) == name and b"/" not in below and _overlaps(prefix + below + b"/", start, end):
                 yield below, True
 
 

@@ -3,39 +3,25 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import Any, Protocol, final
+from typing import TYPE_CHECKING, Any, final
 
-from quorate.backends.reply import Reply, carry
+from kazoo.exceptions import NoNodeError
+from kazoo.protocol.states import EventType, WatchedEvent
+
+from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, Row
 from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
+from quorate.backends.zookeeper_scan import WINDOW
 from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
-from quorate.errors import ConfigError, QuorateError, SessionLost
+from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected, SessionLost
 
-try:
-    from kazoo.exceptions import NoNodeError
-    from kazoo.protocol.states import EventType, WatchedEvent
-except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
+if TYPE_CHECKING:
+    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
 
-__all__ = ["Watch", "no_pause"]
+__all__ = ["Watch"]
 
 _log = logging.getLogger("quorate.backends")
-
-
-class WatchingSession(Protocol):
-    """The part of a session that watches use."""
-
-    @property
-    def client(self) -> Any:
-        """The client of kazoo."""
-
-    def call(self, method: str, *arguments: Any, **options: Any) -> Reply[Any]:
-        """Send a request of kazoo."""
-
-    def handle_event(self, event: WatchedEvent) -> None:
-        """Pass an event to all watches."""
 
 
 @final
@@ -46,36 +32,41 @@ class Watch:
     the rows are those at the time of the last answer.
     """
 
-    def __init__(self, session: WatchingSession, start: bytes, end: bytes, feed: Feed) -> None:
+    def __init__(self, session: ZooKeeperSession, service: ZooKeeper, start: bytes, end: bytes, feed: Feed) -> None:
         self.stopped = False
         self._session = session
         self._start = start
         self._end = end
         self._key = start if end == start + b"\0" else None
         self._feed = feed
-        self._lists: dict[str, tuple[list[str], int]] = {}  # children and last change of each directory
-        self._rows: dict[str, Row] = {}
-        self._deleted: list[str] = []  # nodes that were listed, but deleted before they were read
-        self._armed: set[str] = set()  # nodes and directories with a watch, or with a request for one
+        self._service = service
+        self._parts = base_of(start, end)
+        self._base = directory_of(self._parts) or "/"
         self._idle = Slot(True)
         self._stale = True
+        self._start_over()
+
+    def _start_over(self) -> None:
+        # Each of these nodes has a watch, is unread, or is being read.
+        self._keys: dict[str, bytes] = {} if self._key is None else {path_of(self._key): self._key}
+        self._directories: dict[str, list[bytes]] = {self._base: self._parts} if self._key is None else {}
+        self._unread = {*self._keys, *self._directories}
+        self._names: dict[str, set[str]] = {}  # the children of each directory that need no further look
+        self._rows: dict[bytes, Row] = {}
+        self._changed: set[bytes] | None = None  # keys that the feed has to learn of; None if it needs all
+        self._since = 0  # the revision of the last change
 
     def handle_event(self, event: WatchedEvent) -> None:
         """Handle a change, or the loss of the connection, which ends all watches."""
         if event.type == EventType.NONE:
-            self._lists.clear()
-            self._rows.clear()
-            self._armed.clear()
-            self._stale = True
+            self._start_over()
             return  # the session calls refresh() when it is connected again
-        if event.path not in self._armed:
+        if event.path in self._unread or not (event.path in self._keys or event.path in self._directories):
             return
-        self._armed.discard(event.path)
-        self._lists.pop(event.path, None)
-        row = self._rows.pop(event.path, None)
-        if self._key is not None and event.type == EventType.DELETED and not self.stopped:
+        self._unread.add(event.path)
+        if self._key in self._rows and event.type == EventType.DELETED and not self.stopped:
             revision = self._session.client.last_zxid + 1  # the deletion may be later; its revision is not known yet
-            self._feed.changed([Row(self._key, b"" if row is None else row.value, 0, revision)], revision)
+            self._feed.changed([Row(self._key, self._rows.pop(self._key).value, 0, revision)], revision)
             if isinstance(self._feed, Reply) and self._feed.done:
                 return  # the caller wanted only the first change
         self.refresh()
@@ -88,93 +79,101 @@ class Watch:
     def _refresh_if_stale(self) -> None:
         if self._stale and not self.stopped and self._idle.take():
             self._stale = False
-            carry(self._read(), no_pause).then(self._finish_reading)
+            carry(self._read_range() if self._key is None else self._read_key(self._key), no_pause).then(
+                self._finish_reading
+            )
 
     def _finish_reading(self, done: Reply[None]) -> None:
-        self._idle.put(True)
-        if isinstance(done.error, SessionLost):
-            self.end()
-        elif done.error is not None and not isinstance(done.error, QuorateError):
+        if isinstance(done.error, (NoQuorum, Indeterminate)):
+            self._start_over()
+        elif isinstance(done.error, QuorateError):
+            self.end(None if isinstance(done.error, SessionLost) else done.error)
+        elif done.error is not None:
             _log.error("a range could not be watched", exc_info=done.error)
-        else:
-            self._refresh_if_stale()
+            self.end(Rejected(f"ZooKeeper refused the watch: {done.error!r}"))
+        self._idle.put(True)
+        self._refresh_if_stale()
 
-    def _read(self) -> Flow[None]:
-        if self._key is not None:
-            yield from self._read_key(self._key)
+    def _read_range(self) -> Flow[None]:
+        while self._unread and not self.stopped:
+            paths = [self._unread.pop() for _ in range(min(len(self._unread), WINDOW))]
+            for path, reply in [(path, self._request(path)) for path in paths]:
+                yield from self._store_answer(path, reply)
+        if self.stopped:
             return
-        while True:
-            missing, nodes = self._missing()
-            if not missing:
-                break
-            replies = [(path, kind, self._request(path, kind)) for path, kind in missing]
-            for path, kind, reply in replies:
-                yield from self._store_answer(path, kind, reply)
-        if self._stale:
-            return  # something changed while it was read
-        rows = [self._rows[path] for path in nodes if self._rows[path].exists]
-        since = max([row.mod_revision for row in rows] + [changed for _, changed in self._lists.values()], default=0)
         revision = self._session.client.last_zxid
-        if not self.stopped:
-            self._feed.reset(sorted(rows, key=lambda row: row.key), revision, min(since, revision))
+        changed, self._changed = self._changed, set()
+        if changed is None:
+            self._feed.reset([self._rows[key] for key in sorted(self._rows)], revision, min(self._since, revision))
+        elif changed:
+            self._feed.changed([self._rows.get(key) or Row(key, b"", 0, revision) for key in sorted(changed)], revision)
 
-    def _missing(self) -> tuple[list[tuple[str, bytes | None]], list[str]]:
-        """Return directories (with None) and nodes (with their keys) to read, and all nodes of the range."""
-        missing: list[tuple[str, bytes | None]] = []
-        nodes = []
-        directories = [base_of(self._start, self._end)]
-        while directories:
-            parts = directories.pop()
-            path = directory_of(parts) or "/"
-            if path not in self._lists:
-                missing.append((path, None))
-                continue
-            for key, below in children_of(parts, self._lists[path][0], self._start, self._end):
-                if below:
-                    directories.append([*parts, key])
-                    continue
-                node = path_of(key)
-                nodes.append(node)
-                if node not in self._rows:
-                    missing.append((node, key))
-        return missing, nodes
-
-    def _request(self, path: str, key: bytes | None) -> Reply[Any]:
+    def _request(self, path: str) -> Reply[Any]:
         session = self._session
-        self._armed.add(path)
-        if key is None:
+        if path in self._directories:
             return session.call("get_children_async", path, watch=session.handle_event, include_data=True)
         return session.call("get_async", path, watch=session.handle_event)
 
-    def _store_answer(self, path: str, key: bytes | None, reply: Reply[Any]) -> Flow[None]:
+    def _store_answer(self, path: str, reply: Reply[Any]) -> Flow[None]:
+        key = self._keys.get(path)
         try:
-            found, stat = yield reply
+            content, stat = yield reply
+        except AccessDenied:
+            if key in self._rows or path in self._names:
+                raise  # it was readable before, so changes would be missed
+            self._service.skip_protected(path, self._base)
+            self._forget(path)
+            return
         except NoNodeError:
-            if key is not None:
-                # Its directory has changed and will be listed again. The node may exist again by then.
-                self._rows[path] = Row(key)
-                self._deleted.append(path)
-                return
-            # The directory does not exist yet. This watch reports its creation.
-            exists = yield self._session.call("exists_async", path, watch=self._session.handle_event)
-            if exists is None and path in self._armed:
-                self._lists[path] = ([], 0)
-        else:
-            if path not in self._armed:
-                return  # it has changed since then and will be read again
-            if key is None:
-                self._lists[path] = (found, stat.pzxid)
-                while self._deleted:
-                    self._rows.pop(self._deleted.pop(), None)
+            if path != self._base:
+                # The node has no watch now. If it is created again, only the listing of its directory shows that.
+                self._unread.update(self._forget(path))
             else:
-                self._rows[path] = row_of(key, found, stat, None)
+                self._names.pop(path, None)
+                if (yield self._session.call("exists_async", path, watch=self._session.handle_event)):
+                    self._unread.add(path)
+        else:
+            self._since = max(self._since, stat.pzxid if key is None else stat.mzxid)
+            if key is None:
+                self._store_children(path, set(content))
+            else:
+                self._rows[key] = row_of(key, content, stat, None)
+        if key is not None and self._changed is not None:
+            self._changed.add(key)
+
+    def _store_children(self, path: str, names: set[str]) -> None:
+        """Follow the new children of a directory. Deleted ones are reported by their own watches."""
+        parts = self._directories[path]
+        for key, is_directory in children_of(parts, names - self._names.get(path, set()), self._start, self._end):
+            if is_directory:
+                child = directory_of([*parts, key])
+                self._directories[child] = [*parts, key]
+            else:
+                child = path_of(key)
+                self._keys[child] = key
+            self._unread.add(child)
+        self._names[path] = names
+
+    def _forget(self, path: str) -> list[str]:
+        """Stop following a node until it is listed again. Return its directory if the last listing had the node."""
+        self._unread.discard(path)
+        self._directories.pop(path, None)
+        self._names.pop(path, None)
+        if path in self._keys:
+            self._rows.pop(self._keys.pop(path), None)
+        directory, _, name = path.rpartition("/")
+        names = self._names.get(directory or "/", set())
+        if name not in names:
+            return []
+        names.remove(name)
+        return [directory or "/"]
 
     def _read_key(self, key: bytes) -> Flow[None]:
         path = path_of(key)
         session = self._session
-        self._armed.add(path)
+        self._unread.clear()
         try:
-            value, stat = yield session.call("get_async", path, watch=session.handle_event)
+            value, stat = yield self._request(path)
         except NoNodeError:
             exists = session.call("exists_async", path, watch=session.handle_event)  # reports its creation
             parent = session.call("exists_async", path.rpartition("/")[0] or "/")
@@ -183,21 +182,15 @@ class Watch:
             if there is not None:  # it was created in between
                 self._stale = True
                 return
-            self._rows[path] = Row(key)
-            rows, since = [], session.client.last_zxid if above is None else above.pzxid
+            self._rows, since = {}, session.client.last_zxid if above is None else above.pzxid
         else:
-            row = self._rows[path] = row_of(key, value, stat, None)
-            rows, since = [row], row.mod_revision
-        if not self.stopped and path in self._armed:
+            self._rows, since = {key: row_of(key, value, stat, None)}, stat.mzxid
+        if not self.stopped and not self._unread:
             revision = session.client.last_zxid
-            self._feed.reset(rows, revision, min(since, revision))
+            self._feed.reset(list(self._rows.values()), revision, min(since, revision))
 
-    def end(self) -> None:
-        """End the watch because the session has ended."""
+    def end(self, refusal: QuorateError | None = None) -> None:
+        """End the watch after an error or the end of the session, and report it to the feed."""
         if not self.stopped:
             self.stopped = True
-            self._feed.ended()
-
-
-def no_pause(seconds: float, call: Callable[[], Any]) -> None:
-    raise AssertionError("these flows never pause")
+            self._feed.ended(refusal)

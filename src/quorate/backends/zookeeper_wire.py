@@ -15,13 +15,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.errors import ConfigError
-
-try:
-    from kazoo.handlers.threading import SequentialThreadingHandler
-    from kazoo.protocol.serialization import Create
-except ImportError as error:
-    raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11'") from error
+from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.protocol.serialization import Create
 
 __all__ = ["CreateContainer", "Handler"]
 
@@ -141,7 +136,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
             return counter, counter
         return super().create_socket_pair()
 
-    def create_connection(self, address: tuple[str, int], hostname: str, timeout: float, **_: Any) -> Any:
+    def create_connection(self, address: tuple[str, int], timeout: float, hostname: str = "", **_: Any) -> Any:
         """Connect to a server, but leave time to try others. kazoo would wait for one as long as a session lives.
 
         kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
@@ -149,7 +144,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         try:
             connected = super().create_connection(address, timeout=timeout / (2 * self._servers))
             if self._context is not None:
-                connected = self._context.wrap_socket(connected, server_hostname=hostname)
+                connected = self._context.wrap_socket(connected, server_hostname=hostname or address[0])
         except Exception as error:
             self.trouble = f"{address[0]}:{address[1]}: {error}"
             raise

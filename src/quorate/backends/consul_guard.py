@@ -1,0 +1,162 @@
+"""Keeps what a Consul session held reserved for one lease after its loss.
+
+Consul ends a session at once when its agent leaves or is deregistered, but the client relies on it until its deadline.
+The remedy is Consul's *lock delay*: for that time after the end of a session, no other session can own its keys. The
+servers measure it, so it also works for a successor that starts later or tries only once.
+
+**Keys.** A private session has a lock delay. The delay would also follow a clean end, so the session first deletes its
+keys. Shared sessions have none, because a reserved claim at the front of a queue would hold up all consumers.
+
+**Permits.** A successor has an entry with another key, so the delay does not stop it. Instead, each entry has a marker
+that outlives the session (see `permits.py`), and a *companion* session with a lock delay owns a *guard key*.
+A successor deletes the marker in a transaction that also takes the guard key. That succeeds only one lease after the
+companion's end, and the holder's deadline is never later than the companion's.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, final
+
+from quorate.backends.consul_names import name_of
+from quorate.backends.permits import MARKER
+from quorate.backends.service import Row, Use, Write
+from quorate.client.flow import Flow
+
+if TYPE_CHECKING:
+    from quorate.backends.consul import Consul, ConsulSession
+
+__all__ = ["OPERATIONS_MOST", "Guard", "lock_delay"]
+
+OPERATIONS_MOST: Final = 64
+"""The most operations of a transaction."""
+DELAY_SECONDS_MOST: Final = 60.0
+"""The longest lock delay of Consul."""
+
+
+def lock_delay(ttl: float) -> float:
+    """Return the lock delay for a time to live."""
+    return min(ttl, DELAY_SECONDS_MOST)
+
+
+def _operation(verb: str, key: bytes, value: bytes = b"", **more: Any) -> dict[str, Any]:
+    return {"Verb": verb, "Key": name_of(key), "Value": base64.b64encode(value).decode(), **more}
+
+
+@final
+class Guard:
+    """The reservations of one session."""
+
+    def __init__(self, session: ConsulSession, service: Consul) -> None:
+        self._session = session
+        self._service = service
+        self._permits = service.own + b"permits/"
+        self._companion: ConsulSession | None = None  # opened for the first permit
+        self._has_key = False  # whether the companion owns the guard key
+        self._reserved: dict[bytes, None] = {}  # keys that the session may own, and that its end would reserve
+
+    @property
+    def deadline(self) -> float:
+        """The deadline of the companion."""
+        companion = self._companion
+        return companion.deadline if companion and companion.opened.done and not companion.opened.error else math.inf
+
+    def _guard_key(self, session: int) -> bytes:
+        return b"%sguards/%016x" % (self._service.own, session)
+
+    def _is_new_entry(self, write: Write) -> bool:
+        return write.owned and write.key.startswith(self._permits) and not (write.before and write.before.exists)
+
+    def prepare(self, writes: Sequence[Write]) -> Flow[list[tuple[bytes, dict[str, Any]]]]:
+        """Return the operations, with their keys, that a transaction needs in addition to its writes."""
+        session = self._session
+        operations = []
+        for write in writes:
+            marker = write.key + MARKER
+            if self._is_new_entry(write):
+                if not self._has_key:
+                    key = self._guard_key(session.id)
+                    operations.append((key, _operation("lock", key, Session=(yield from self._companion_name()))))
+                operations.append((marker, _operation("set", marker, b"%d" % (session.ttl * 1000))))
+                self._reserved[write.key] = None
+            elif write.value is None and write.key.startswith(self._permits):
+                if 2 * len(writes) <= OPERATIONS_MOST:  # after a large forced release, the successors delete them
+                    operations.append((marker, _operation("delete", marker)))
+            elif write.owned and not write.unique and session.use is Use.PRIVATE:
+                self._reserved[write.key] = None
+        return operations
+
+    def committed(self, writes: Sequence[Write]) -> None:
+        """Take note of a transaction that has succeeded."""
+        for write in writes:
+            if not write.owned:
+                self._reserved.pop(write.key, None)
+            elif self._is_new_entry(write):
+                self._has_key = True
+
+    def _companion_name(self) -> Flow[str]:
+        session = self._session
+        if self._companion is None or self._companion.opened.error:
+            label = f"guard of {session.label}"
+            self._companion = self._service.start_session(session.ttl, label, self._handle_event, Use.PRIVATE)
+        if session.over:
+            self.close()
+        yield self._companion.opened
+        return self._companion.name
+
+    def _handle_event(self, what: str) -> None:
+        if what == "lost":
+            self._session.lose()
+
+    def _transact(self, operations: Sequence[dict[str, Any]]) -> Flow[list[str]]:
+        """Send a transaction, and return the names for which it was refused."""
+        answer = yield self._service.agents.ask("PUT", "/v1/txn", [{"KV": operation} for operation in operations])
+        return [operations[error["OpIndex"]]["Key"] for error in answer.body["Errors"] or ()]
+
+    # The end of this session
+
+    def keep_reservations(self) -> None:
+        """Release nothing. The session was lost before its deadline, on which the program may still count."""
+        self._reserved.clear()
+
+    def close(self) -> None:
+        """End the companion."""
+        if self._companion is not None:
+            self._companion.close()
+
+    def release_keys(self) -> Flow[None]:
+        """Delete the keys and markers that the session still has, the newest first, so that no successor waits."""
+        while keys := list(self._reserved)[-(OPERATIONS_MOST // 3) :]:
+            operations = []
+            for key in keys:
+                operations += [_operation("check-session", key, Session=self._session.name), _operation("delete", key)]
+                if key.startswith(self._permits):
+                    operations.append(_operation("delete", key + MARKER))
+            refused = yield from self._transact(operations)
+            for key in [key for key in keys if name_of(key) in refused] or keys:
+                self._reserved.pop(key, None)
+
+    # The end of other sessions
+
+    def remove_marker(self, marker: Row, owner: int, was_held: bool) -> Flow[bool]:
+        """See :class:`~quorate.backends.service.MarkingSession`."""
+        delete = _operation("delete", marker.key)
+        mark = b"%ssessions/%016x" % (self._service.own, owner)
+        # If the owner's session is alive, an operator has released the permit by force.
+        if not was_held or (yield self._session.get([mark], fresh=True)).rows[0].exists:
+            return not (yield from self._transact([delete]))
+        key = self._guard_key(owner)
+        take_guard = [_operation("lock", key, Session=self._session.name), _operation("delete", key)]
+        rest = int(marker.value.partition(b" ")[0]) / 1000 - DELAY_SECONDS_MOST
+        if rest <= 0:
+            return not (yield from self._transact([*take_guard, delete]))
+        if not marker.session and not (yield from self._transact(take_guard)):
+            # The lease is longer than the delay. A session that is never renewed deletes the marker after the rest.
+            timer = yield self._service.create_session("timer of a lost permit", max(rest, DELAY_SECONDS_MOST), 0.0)
+            unchanged = _operation("check-index", marker.key, Index=marker.mod_revision)
+            yield from self._transact(
+                [unchanged, _operation("lock", marker.key, marker.value, Session=timer.body["ID"])]
+            )
+        return False

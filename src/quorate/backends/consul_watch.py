@@ -1,0 +1,81 @@
+"""Watches of Consul are blocking queries, each with its own connection and thread.
+
+They report the latest state, and may skip states in between (consul#4519).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING, Final, final
+
+from quorate.backends.consul_names import path_of, request_of, rows_of
+from quorate.backends.consul_wire import Connection
+from quorate.backends.service import Feed
+from quorate.engine.slot import Slot
+from quorate.errors import Indeterminate, NoQuorum, QuorateError
+
+if TYPE_CHECKING:
+    from quorate.backends.consul import Consul
+
+__all__ = ["Watch"]
+
+WATCH_SECONDS: Final = 60
+"""The timeout of a blocking query. Consul adds up to a sixteenth."""
+PAUSE_SECONDS: Final = 0.1
+"""Seconds between attempts while no agent answers."""
+
+
+@final
+class Watch:
+    """Repeats blocking queries for a range. Consul answers when something has changed."""
+
+    def __init__(self, service: Consul, siblings: set[Watch], start: bytes, end: bytes, feed: Feed) -> None:
+        self._service = service
+        self._siblings = siblings  # the watches of its session
+        self._start = start
+        self._end = end
+        self._feed = feed
+        self._alive = Slot(True)  # taken by the call that ends it
+        self._connection = Connection(service.agents, leaves=False)
+        siblings.add(self)
+
+    def begin(self) -> None:
+        threading.Thread(target=self._follow, name="quorate-consul-watch", daemon=True).start()
+
+    def _follow(self) -> None:
+        name, query = request_of(self._start, self._end)
+        index = 0
+        while self._alive:
+            is_strict = self._service.is_strict
+            path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
+            try:
+                answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
+            except (NoQuorum, Indeterminate):
+                time.sleep(PAUSE_SECONDS)
+                continue
+            except QuorateError as error:
+                if is_strict or not self._service.learn_strictness(error):
+                    self.end(error)
+                continue
+            if self._alive and answer.revision != index:
+                self._feed.reset(rows_of(answer.body or (), self._start, self._end), answer.revision, answer.revision)
+            # The index restarts when the servers are restored from a backup.
+            index = answer.revision if answer.revision >= index else 0
+        self._connection.close()
+
+    def interrupt(self) -> None:
+        """Repeat the query, possibly with another agent."""
+        self._connection.interrupt()
+
+    def stop(self) -> None:
+        """End the watch on request of its caller."""
+        if self._alive.take():
+            self._siblings.discard(self)
+            self._connection.interrupt()
+
+    def end(self, refusal: QuorateError | None = None) -> None:
+        """End the watch after an error, and report it to the feed."""
+        if self._alive:
+            self.stop()
+            self._feed.ended(refusal)

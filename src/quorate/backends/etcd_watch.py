@@ -1,0 +1,184 @@
+"""Watches of etcd. All watches of a client share one stream."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from typing import TYPE_CHECKING, Any, Final, final
+
+from quorate.backends.etcd_wire import DELETED, Connection, message, range_request, row_of
+from quorate.backends.reply import Reply
+from quorate.backends.service import Feed, Row
+from quorate.engine.slot import Slot
+from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected
+
+if TYPE_CHECKING:
+    from quorate.backends.etcd import Etcd
+
+__all__ = ["Watch", "WatchStream"]
+
+CREATE_SECONDS: Final = 5.0
+"""The time to wait for the confirmation of a watch before the client connects again."""
+
+
+@final
+class Watch:
+    """Reads a range once, and then receives every change, even after the client has connected again.
+
+    ``siblings`` are the watches of its session. It is one of them until it ends.
+    """
+
+    def __init__(self, service: Etcd, siblings: set[Watch], start: bytes, end: bytes, after: int, feed: Feed) -> None:
+        self.alive: Final = Slot(True)  # taken by the call that ends it
+        self._service = service
+        self._siblings = siblings
+        self._start = start
+        self._end = end
+        self._after = after  # the last revision that the feed has, or the first that it wants
+        self._feed = feed
+        self._informed = False  # whether the feed has a state
+        self._asking = Slot(True)  # taken while the state is read
+        siblings.add(self)
+
+    def begin(self) -> None:
+        """Start or continue the watch on the current connection. The keeper calls it again after it has connected."""
+        if not self.alive:
+            return
+        if self._informed:
+            if (stream := self._service.watch_stream) is not None:
+                stream.add(self)
+        elif self._asking.take():
+            self._service.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
+
+    def request(self) -> Any:
+        """Return the request for all further changes. Progress reports keep an idle watch ahead of compactions."""
+        return message["WatchCreateRequest"](
+            key=self._start or b"\0",
+            range_end=self._end or b"\0",
+            start_revision=self._after + 1,
+            progress_notify=True,
+            prev_kv=True,
+        )
+
+    def _read(self, answered: Reply[Any]) -> None:
+        error = answered.error
+        self._informed = error is None
+        if self.alive and error is None:
+            answer = answered.wait()
+            self._after = self._after or answer.header.revision
+            self._feed.reset([row_of(kv) for kv in answer.kvs], self._after, self._after)
+        elif isinstance(error, Rejected) and self._after:
+            self._after = 0  # etcd has deleted the history since then
+        elif isinstance(error, QuorateError) and not isinstance(error, (NoQuorum, Indeterminate)):
+            self.end(error)
+        self._asking.put(True)
+        if self._service.is_connected:
+            self.begin()
+
+    def handle_events(self, response: Any) -> None:
+        """Pass changes or a progress report to the feed."""
+        if not self.alive:
+            return
+        if not response.events and response.header.revision > self._after:
+            self._after = response.header.revision
+            self._feed.changed([], self._after)
+        for revision, events in itertools.groupby(response.events, lambda event: event.kv.mod_revision):
+            rows = []
+            for event in events:
+                if event.type == DELETED:
+                    rows.append(Row(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
+                else:
+                    rows.append(row_of(event.kv))
+            self._after = revision
+            self._feed.changed(rows, revision)
+
+    def handle_cancellation(self, response: Any) -> None:
+        """Handle the end of the watch in the server."""
+        if response.compact_revision:
+            self._informed, self._after = False, 0  # the second state tells the feed that changes are missing
+            self.begin()
+        elif "permission denied" in response.cancel_reason:
+            self.end(AccessDenied("etcd refuses the watch: permission denied; check the user's roles"))
+        else:
+            self.end()
+
+    def stop(self) -> None:
+        """End the watch on request of its caller."""
+        if self.alive.take():
+            self._siblings.discard(self)
+            if (stream := self._service.watch_stream) is not None:
+                stream.remove(self)
+
+    def end(self, refusal: QuorateError | None = None) -> None:
+        """End the watch after an error, and report it to the feed."""
+        if self.alive:
+            self.stop()
+            self._feed.ended(refusal)
+
+
+@final
+class WatchStream:
+    """Matches responses to watches. Only the thread of the connection changes its fields.
+
+    `etcd grpc-proxy` ignores the ids that a client proposes, and may confirm concurrent requests in any order. So
+    watches are created one at a time, and each gets the id of the next confirmation.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._watches: dict[int, Watch] = {}
+        self._ids: dict[Watch, int] = {}
+        self._unconfirmed: dict[Watch, None] = {}  # only the first has been requested
+        self._requested: float | None = None  # when that was
+        self._send = connection.stream("Watch/Watch", self._handle_response)
+
+    def add(self, watch: Watch) -> None:
+        """Create a watch, unless this stream has it already."""
+        self._connection.soon(lambda: self._add(watch))
+
+    def remove(self, watch: Watch) -> None:
+        """Cancel a watch that has ended."""
+        self._connection.soon(lambda: self._cancel(watch))
+
+    def check(self, now: float) -> None:
+        """Give up the connection if a missing confirmation holds up all new watches."""
+        requested = self._requested
+        if requested is not None and now - requested > CREATE_SECONDS:
+            self._connection.fail(f"etcd at {self._connection.address} does not confirm a watch")
+
+    def _add(self, watch: Watch) -> None:
+        if watch not in self._ids and not self._connection.why:
+            self._unconfirmed[watch] = None
+            self._request_next()
+
+    def _request_next(self) -> None:
+        if self._unconfirmed and self._requested is None:
+            self._requested = time.monotonic()
+            self._send(message["WatchRequest"](create_request=next(iter(self._unconfirmed)).request()))
+
+    def _cancel(self, watch: Watch) -> None:
+        number = self._ids.pop(watch, None)
+        if number is not None:
+            del self._watches[number]
+            request = message["WatchRequest"]()
+            request.cancel_request.watch_id = number
+            self._send(request)
+
+    def _handle_response(self, response: Any) -> None:
+        watch = self._watches.get(response.watch_id)
+        if response.created and self._unconfirmed and (watch is None or response.canceled):
+            watch = next(iter(self._unconfirmed))
+            del self._unconfirmed[watch]
+            if not response.canceled:
+                self._watches[response.watch_id], self._ids[watch] = watch, response.watch_id
+            self._requested = None
+            self._request_next()
+        if watch is None:
+            return
+        if "auth token" in response.cancel_reason or "auth store" in response.cancel_reason:
+            self._connection.fail("the token for etcd has expired; the client logs in again")
+        elif response.canceled or response.compact_revision or not watch.alive:
+            self._cancel(watch)  # a proxy keeps a compacted watch until then
+            watch.handle_cancellation(response)
+        elif not response.created:
+            watch.handle_events(response)

@@ -1,0 +1,144 @@
+"""Reads ranges of keys from ZooKeeper, which needs a request for each node.
+
+A node of another program can have the name of a key, such as "YWI=" in Base64. The deletion of a range must spare it,
+so it checks the origin of each node:
+
+- Our nodes have a *tag* in their ACL, an entry that grants nothing.
+- Earlier releases wrote no tags, but each creation changed a generation node. This release changes a *tally* beside
+  it too, so their versions differ exactly if an earlier release has created one of the keys that share it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, final
+
+from kazoo.exceptions import NoNodeError
+from kazoo.security import make_acl
+
+from quorate.backends.service import DELETE_ROWS, Found, Row
+from quorate.backends.zookeeper_names import base_of, children_of, directory_of, generation_of, path_of, row_of
+from quorate.client.flow import Flow
+from quorate.errors import AccessDenied
+
+if TYPE_CHECKING:
+    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
+
+__all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan"]
+
+WINDOW: Final = 128
+"""The most requests that a range or watch sends at once. The renewals of the session wait behind them."""
+PAGE_ROWS: Final = 2500
+"""See :attr:`quorate.backends.service.Service.page_rows`."""
+TAG: Final = make_acl("world", "anyone")
+TALLY: Final = ".t1"
+"""The path of a tally is that of its generation node with this suffix."""
+
+_log = logging.getLogger("quorate.backends")
+
+
+@final
+class Scan:
+    """One read of a range. Its flows run in the thread of the connection."""
+
+    def __init__(self, session: ZooKeeperSession, service: ZooKeeper, start: bytes, end: bytes) -> None:
+        self._session = session
+        self._service = service
+        self._start = start
+        self._end = end
+        self._base = base_of(start, end)
+        self._revision = 0  # of the first answer
+        self._generations: dict[str, tuple[Any, bool]] = {}
+
+    def read(self, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
+        """See :meth:`quorate.backends.service.Session.range`."""
+        keys = yield from self._keys(fresh)
+        if keys_only:
+            return Found([Row(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
+        rows: list[Row] = []
+        while window := _take(keys, limit - len(rows) if limit else WINDOW):
+            answers = yield from self._ask("get_async", [path_of(key) for key in window])
+            rows += [row_of(window[at], value, stat, None) for at, (value, stat) in answers]
+        return Found(rows, self._revision, bool(keys))
+
+    def deletable(self, limit: int) -> Flow[Found]:
+        """See :meth:`quorate.backends.service.Session.deletable`."""
+        keys = yield from self._keys(True)
+        if len(keys) > DELETE_ROWS:  # it takes several commands anyway
+            limit = min(limit, PAGE_ROWS)
+        rows: list[Row] = []
+        spared = []
+        while window := _take(keys, limit - len(rows) if limit else WINDOW):
+            paths = [path_of(key) for key in window]
+            for at, (acl, stat) in (yield from self._ask("get_acls_async", paths)):
+                if not stat.numChildren and (TAG in acl or (yield from self._is_untagged_key(paths[at], stat))):
+                    rows.append(row_of(window[at], b"", stat, None))
+                else:
+                    spared.append(paths[at])
+        if spared:
+            _log.warning(
+                "delete_range spares %d nodes that Quorate has not created, such as %s", len(spared), spared[0]
+            )
+        return Found(rows, self._revision, bool(keys))
+
+    def _keys(self, fresh: bool) -> Flow[list[bytes]]:
+        """List the keys of the range in order."""
+        synced = self._session.call("sync_async", "/") if fresh else None  # later requests wait for it
+        directories = [self._base]
+        keys = []
+        while window := _take(directories, WINDOW):
+            for at, names in (
+                yield from self._ask("get_children_async", [directory_of(parts) or "/" for parts in window])
+            ):
+                for key, is_directory in children_of(window[at], names, self._start, self._end):
+                    if is_directory:
+                        directories.append([*window[at], key])
+                    else:
+                        keys.append(key)
+        if synced is not None:
+            yield synced
+        return sorted(keys)
+
+    def _ask(self, method: str, paths: Sequence[str]) -> Flow[list[tuple[int, Any]]]:
+        """Send a request for each path. Return the position and the answer of each node that can be read."""
+        answers = []
+        for at, reply in enumerate([self._session.call(method, path) for path in paths]):
+            try:
+                answers.append((at, (yield reply)))
+            except NoNodeError:
+                pass
+            except AccessDenied:
+                self._service.skip_protected(paths[at], directory_of(self._base) or "/")
+            self._revision = self._revision or self._session.client.last_zxid
+        return answers
+
+    def _is_untagged_key(self, path: str, stat: Any) -> Flow[bool]:
+        """Return whether an earlier release may have created a node, or an operator may have replaced its tag."""
+        if "/.quorate/" in path:
+            return True
+        # The client that created it may have had any directory above it as its prefix.
+        for root in (self._service.root, *(path[:at] for at, character in enumerate(path) if character == "/")):
+            generation, has_untagged = yield from self._generation(generation_of(root, path))
+            if generation and generation.czxid < stat.czxid <= generation.mzxid and (has_untagged or stat.aversion):
+                return True
+        return False
+
+    def _generation(self, path: str) -> Flow[tuple[Any, bool]]:
+        """Return the status of a generation node, and whether an earlier release has changed it."""
+        while path not in self._generations:
+            replies = [self._session.call("exists_async", node) for node in (path + TALLY, path, path + TALLY)]
+            try:
+                tally, stat, tally_after = (yield replies[0]), (yield replies[1]), (yield replies[2])
+            except AccessDenied:
+                tally = stat = tally_after = None
+            if tally == tally_after:
+                self._generations[path] = stat, bool(stat and stat.version != (tally.version if tally else 0))
+        return self._generations[path]
+
+
+def _take(items: list[Any], count: int) -> list[Any]:
+    """Remove and return the first items: ``count`` of them, but at most a window."""
+    taken = items[: min(count, WINDOW)]
+    del items[: len(taken)]
+    return taken

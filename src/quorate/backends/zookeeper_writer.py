@@ -1,0 +1,212 @@
+"""Turns guarded writes into transactions of ZooKeeper, and creates the directories that they need."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final, final
+
+from kazoo.exceptions import (
+    AuthFailedError,
+    BadVersionError,
+    KazooException,
+    NoAuthError,
+    NodeExistsError,
+    NoNodeError,
+    RolledBackError,
+    RuntimeInconsistency,
+)
+from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, Transaction
+from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_acl, make_digest_acl
+
+from quorate.backends.service import Committed, Row, Write
+from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
+from quorate.backends.zookeeper_scan import TAG, TALLY
+from quorate.backends.zookeeper_wire import CreateContainer
+from quorate.client.flow import Flow
+from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected
+
+if TYPE_CHECKING:
+    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
+
+__all__ = ["Writer"]
+
+EPHEMERAL_FLAG: Final = 1
+CONTAINER_FLAG: Final = 4
+NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
+"""Added to the directories above a namespace, so that other users can create their own beside it."""
+
+
+@final
+class Writer:
+    """The writes of one session. Its flows run in the thread of the connection."""
+
+    def __init__(self, session: ZooKeeperSession, service: ZooKeeper) -> None:
+        self._session = session
+        self._service = service
+        self._acl: list[Any] = []  # of new nodes; chosen by the first transaction
+
+    def _choose_acl(self) -> Flow[list[Any]]:
+        service, url = self._service, self._service.url
+        if not service.inherits_acl:
+            if service.sasl:
+                return list(CREATOR_ALL_ACL)
+            return (
+                list(OPEN_ACL_UNSAFE) if url.user is None else [make_digest_acl(url.user, url.password or "", all=True)]
+            )
+        root = service.root or "/"
+        try:
+            acl, _ = yield self._session.call("get_acls_async", root)
+        except NoNodeError:
+            raise ConfigError(f"acl=inherit copies the ACL of {root}, which does not exist; create it first") from None
+        if any(entry.id.scheme == "digest" and entry.id.id.endswith(":x") for entry in acl):
+            raise AccessDenied(f"ZooKeeper hides the ACL of {root} from this user; acl=inherit needs the admin right")
+        return list(acl)
+
+    def commit(
+        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None
+    ) -> Flow[Committed]:
+        """See :meth:`quorate.backends.service.Session.commit`."""
+        self._acl = self._acl or (yield from self._choose_acl())
+        rows = {row.key: row for row in expected}
+        known = {write.key: write.before for write in writes}  # corrected after errors
+        while True:
+            steps = list(self._steps(rows, writes, known))
+            if not self._session.client.connected or self._session.over:
+                yield self._session.call("sync_async", "/")  # raises the reason
+                continue
+            committing = self._session.write(Transaction([operation for _, _, operation in steps]))
+            # This request follows at once, so its answer has the state after the transaction.
+            listing = (
+                None if look is None else self._session.call("get_children_async", directory_of(base_of(*look)) or "/")
+            )
+            results = yield committing
+            revision = self._session.client.last_zxid
+            wrong = [at for at, result in enumerate(results) if isinstance(result, KazooException)]
+            if not wrong:
+                break
+            at = next(
+                (at for at in wrong if not isinstance(results[at], (RolledBackError, RuntimeInconsistency))), wrong[0]
+            )
+            (purpose, key, operation), error = steps[at], results[at]
+            if isinstance(error, (NoAuthError, AuthFailedError)):
+                raise AccessDenied(f"ZooKeeper does not allow to write {operation.path}: {type(error).__name__}")
+            if purpose == "generation" and isinstance(error, NoNodeError):
+                yield from self._make_directory(operation.path.rpartition("/")[0])
+                missing = [step.path for purpose, _, step in steps if purpose == "generation"]
+                yield from self._make(*missing, container=False)
+            elif purpose in ("create", "absent") and isinstance(error, NoNodeError):
+                yield from self._make_directory(operation.path.rpartition("/")[0])
+            elif not isinstance(error, (BadVersionError, NoNodeError, NodeExistsError)):
+                raise Rejected(f"ZooKeeper refused to write {operation.path}: {type(error).__name__} {error}".rstrip())
+            elif key in rows:
+                return Committed(0)
+            else:
+                # The row was not read or has changed. It is not expected, so read it and try again.
+                unread = [key, *(key for key, row in known.items() if row is None)]
+                known.update((row.key, row) for row in (yield self._session.get(unread, fresh=False)).rows)
+        done = self._committed(steps, results, writes, known, revision)
+        self._service.revision = max(self._service.revision, done.revision)
+        if look is None or listing is None:
+            return done
+        try:
+            names = yield listing
+        except (QuorateError, KazooException):
+            return done  # the transaction is committed even if this request failed
+        keys = [key for key, _ in children_of(base_of(*look), names, *look)]
+        alone = tuple(row for row in done.rows if row.exists and [row.key] == keys)
+        return done._replace(seen=alone) if alone else done  # otherwise other rows would have to be read
+
+    def _steps(
+        self, expected: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row | None]
+    ) -> Iterator[tuple[str, bytes, Any]]:
+        """Yield (purpose, key, operation) for each operation of the transaction."""
+        written = {write.key for write in writes}
+        checked = set()
+        for row in expected.values():
+            path = path_of(row.key)
+            if row.exists and row.stamp is not None:
+                generation = self._service.generation(path)
+                if generation not in checked:  # if two stamps differ, the transaction fails and starts again
+                    checked.add(generation)
+                    yield "check", row.key, CheckVersion(generation, row.stamp)
+            if row.key in written:
+                continue
+            if row.exists:
+                yield "check", row.key, CheckVersion(path, row.version - 1)
+            else:
+                yield "absent", row.key, self._create(path, b"")
+                yield "check", row.key, Delete(path, -1)
+        generations = set()
+        for write in writes:
+            path = path_of(write.key)
+            guard = expected.get(write.key)
+            before = guard or known[write.key]
+            version = guard.version - 1 if guard is not None else -1
+            if write.value is None:
+                if before is None or before.exists:
+                    yield "delete", write.key, Delete(path, version)
+                elif guard is not None:
+                    yield "absent", write.key, self._create(path, b"")
+                    yield "check", write.key, Delete(path, -1)
+                continue
+            exists = not write.owned if before is None else before.exists
+            owner = self._session.id if write.owned else 0
+            if exists and (before is None or before.session == owner):
+                yield "set", write.key, SetData(path, write.value, version)
+                continue
+            if exists:
+                yield "delete", write.key, Delete(path, version)  # because a node cannot change its owner
+            yield "create", write.key, self._create(path, write.value, write.owned)
+            if not write.unique:
+                generations.add(self._service.generation(path))
+        for path in generations:
+            yield "generation", b"", SetData(path, b"", -1)
+            yield "generation", b"", SetData(path + TALLY, b"", -1)
+
+    def _create(self, path: str, value: bytes, owned: bool = False) -> Any:
+        return Create(path, value, [*self._acl, TAG], EPHEMERAL_FLAG if owned else 0)
+
+    def _committed(
+        self,
+        steps: Sequence[tuple[str, bytes, Any]],
+        results: Sequence[Any],
+        writes: Sequence[Write],
+        known: dict[bytes, Row | None],
+        revision: int,
+    ) -> Committed:
+        """Return the rows after the transaction."""
+        stats = {operation.path: result for (_, _, operation), result in zip(steps, results, strict=True)}
+        revision = next((stat.mzxid for stat in stats.values() if hasattr(stat, "mzxid")), revision)
+        rows = []
+        for write in writes:
+            path = path_of(write.key)
+            stat: Any = stats.get(path)
+            if write.value is None:
+                rows.append(Row(write.key))
+            elif hasattr(stat, "mzxid"):
+                before = known[write.key]
+                rows.append(row_of(write.key, write.value, stat, None if before is None else before.stamp))
+            else:
+                generation = stats.get(self._service.generation(path))
+                stamp = None if generation is None else generation.version
+                owner = self._session.id if write.owned else 0
+                rows.append(Row(write.key, write.value, revision, revision, 1, owner, stamp))
+        return Committed(revision, tuple(rows))
+
+    def _make_directory(self, path: str) -> Flow[None]:
+        """Create a directory and its parents."""
+        try:
+            yield from self._make(path, container=True)
+        except NoNodeError:
+            yield from self._make_directory(path.rpartition("/")[0])
+            yield from self._make_directory(path)
+
+    def _make(self, *paths: str, container: bool) -> Flow[None]:
+        """Create nodes unless they exist."""
+        kind, flags = (CreateContainer, CONTAINER_FLAG) if container else (Create, 0)
+        acl = [*self._acl, NEIGHBORS] if self._service.root.startswith(f"{paths[0]}/") else self._acl
+        replies = [self._session.write(kind(path, b"", acl, flags)) for path in paths if path]
+        for reply in replies:
+            with contextlib.suppress(NodeExistsError):
+                yield reply

@@ -1,0 +1,189 @@
+"""The services as teams run them: behind a proxy, with narrow rights, and beside the data of other programs.
+
+An operator prepares each set-up through the service's own interface, without Quorate.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import itertools
+import json
+import urllib.request
+from dataclasses import dataclass
+
+import pytest
+
+from backends.servers import Cluster, Unavailable
+from quorate.testing.torture.proxy import Network
+
+SERVICES = ("zookeeper-3.8", "etcd-3.6", "consul-1.8")
+SETTINGS = {"consul-1.8": {"session_ttl_min": "1s"}, "etcd-3.6": {"heartbeat-interval": 50, "election-timeout": 600}}
+"""Settings of the shared servers. They allow short sessions."""
+TOKEN = "6f1e4a3c-9d0b-4c0e-8f53-0a4f7f3d2b11"
+PATIENCE = 60.0
+
+_numbers = itertools.count()
+
+
+def cluster_of(name, members=1, **options):
+    """Return a cluster that is not started, or skip the test if this machine lacks the server."""
+    try:
+        return Cluster(name, members, **options)
+    except Unavailable as trouble:
+        pytest.skip(str(trouble))
+
+
+def encoded(text):
+    return base64.b64encode(text.encode()).decode()
+
+
+def ask(cluster, path, body=None, method=None):
+    """Send a request to etcd or Consul with full rights."""
+    method = method or ("POST" if cluster.name.startswith("etcd") else "PUT")
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{cluster.members[0].address}{path}", data, cluster.headers, method=method)
+    with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+        return json.loads(response.read() or b"null")
+
+
+@contextlib.contextmanager
+def kazoo_of(cluster):
+    from kazoo.client import KazooClient
+
+    client = KazooClient(cluster.members[0].address)
+    client.start(PATIENCE)
+    try:
+        yield client
+    finally:
+        client.stop()
+        client.close()
+
+
+def put_directly(cluster, key, value="theirs"):
+    """Write a key as another program does."""
+    if cluster.name.startswith("etcd"):
+        ask(cluster, "/v3/kv/put", {"key": encoded(key), "value": encoded(value)})
+    elif cluster.name.startswith("consul"):
+        ask(cluster, "/v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": encoded(value)}}])
+    else:
+        with kazoo_of(cluster) as kazoo:
+            kazoo.create(f"/{key}", value.encode(), makepath=True)
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """A namespace in a set-up. ``url`` is for the client under test, and ``writer_url`` for one that may write."""
+
+    setup: str
+    cluster: Cluster
+    prefix: str
+    url: str
+    writer_url: str
+
+
+class Deployments(contextlib.ExitStack):
+    """The servers that tests share. Each is started when a test first needs it."""
+
+    def __init__(self):
+        super().__init__()
+        self._clusters = {}
+        self._secured = {}
+        self._fronts = {}
+
+    def cluster(self, name):
+        """Return a server on which everybody may do everything."""
+        if name not in self._clusters:
+            self._clusters[name] = self.enter_context(cluster_of(name, settings=SETTINGS.get(name)))
+        return self._clusters[name]
+
+    def secured(self, name):
+        """Return a server that checks rights."""
+        if name.startswith("zookeeper"):
+            return self.cluster(name)
+        if name not in self._secured:
+            if name.startswith("etcd"):
+                settings = {**SETTINGS[name], "bcrypt-cost": 4, "auth-token-ttl": 86_400}
+                cluster = self.enter_context(cluster_of(name, settings=settings))
+                root = {"name": "root", "password": "secret"}
+                ask(cluster, "/v3/auth/user/add", root)
+                ask(cluster, "/v3/auth/user/grant", {"user": "root", "role": "root"})
+                ask(cluster, "/v3/auth/enable", {})
+                cluster.headers["Authorization"] = ask(cluster, "/v3/auth/authenticate", root)["token"]
+            else:
+                acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
+                settings = {**SETTINGS[name], "acl": acl}
+                cluster = self.enter_context(cluster_of(name, settings=settings, headers={"X-Consul-Token": TOKEN}))
+            self._secured[name] = cluster
+        return self._secured[name]
+
+    def front(self, name):
+        """Return the address of `etcd grpc-proxy`, of a client agent of Consul, or of a TCP proxy for ZooKeeper."""
+        if name not in self._fronts:
+            cluster = self.cluster(name)
+            if name.startswith("zookeeper"):
+                self._fronts[name] = self.enter_context(Network(1)).open("m0", 0, cluster.members[0].address)
+            else:
+                self._fronts[name] = cluster.add_front().address
+        return self._fronts[name]
+
+    def new(self, name, setup):
+        """Return a new namespace in the set-up plain, proxy, prefix-user, read-only or foreign-keys."""
+        prefix = f"test-{next(_numbers)}"
+        if setup in ("prefix-user", "read-only"):
+            cluster = self.secured(name)
+            writer, reader = _limited_urls(cluster, prefix)
+            return Deployment(setup, cluster, prefix, reader if setup == "read-only" else writer, writer)
+        cluster = self.cluster(name)
+        url = direct = f"{cluster.url}/{prefix}/"
+        if setup == "proxy":
+            url = f"{cluster.service.scheme}://{self.front(name)}/{prefix}/"
+        elif setup == "foreign-keys":
+            _add_foreign_keys(cluster, prefix)
+        return Deployment(setup, cluster, prefix, url, direct)
+
+
+def _limited_urls(cluster, prefix):
+    """Return the URLs of a user who may only use a prefix, and of one who may only read it."""
+    place = f"{cluster.members[0].address}/{prefix}/"
+    urls = []
+    if cluster.name.startswith("etcd"):
+        for right in ("READWRITE", "READ"):
+            name = f"{prefix}-{right}"
+            permission = {"permType": right, "key": encoded(f"{prefix}/"), "range_end": encoded(f"{prefix}0")}
+            ask(cluster, "/v3/auth/role/add", {"name": name})
+            ask(cluster, "/v3/auth/role/grant", {"name": name, "perm": permission})
+            ask(cluster, "/v3/auth/user/add", {"name": name, "password": "secret"})
+            ask(cluster, "/v3/auth/user/grant", {"user": name, "role": name})
+            urls.append(f"etcd://{name}:secret@{place}")
+    elif cluster.name.startswith("consul"):
+        for right, sessions in (("write", 'session_prefix "" { policy = "write" }'), ("read", "")):
+            rules = f'key_prefix "{prefix}/" {{ policy = "{right}" }}\n{sessions}'
+            policy = ask(cluster, "/v1/acl/policy", {"Name": f"{prefix}-{right}", "Rules": rules})
+            token = ask(cluster, "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
+            urls.append(f"consul://:{token['SecretID']}@{place}")
+    else:
+        from kazoo.security import make_digest_acl
+
+        acl = [make_digest_acl("writer", "secret", all=True), make_digest_acl("reader", "secret", read=True)]
+        with kazoo_of(cluster) as kazoo:
+            kazoo.create(f"/{prefix}")
+            kazoo.create(f"/{prefix}/team", acl=acl)
+            kazoo.set_acls(f"/{prefix}", [make_digest_acl("operator", "secret", all=True)])
+        urls = [f"zookeeper://writer:secret@{place}team?acl=inherit", f"zookeeper://reader:secret@{place}team"]
+    return urls
+
+
+def _add_foreign_keys(cluster, prefix):
+    names = ["50%", "a%2Fb", "with space", "x/694d7a1c", "YQ==", ".quorate/backend/permits/x/lock-0000000001"]
+    if not cluster.name.startswith("zookeeper"):
+        for name in names:
+            put_directly(cluster, f"{prefix}/{name}")
+        return
+    from kazoo.security import make_digest_acl
+
+    with kazoo_of(cluster) as kazoo:
+        for name in [*names, "config/theirs/deep"]:
+            kazoo.create(f"/{prefix}/{name}", b"theirs", makepath=True)
+        for name in ("private", "config/private", "config/private="):
+            kazoo.create(f"/{prefix}/{name}", b"theirs", acl=[make_digest_acl("other", "secret", all=True)])
