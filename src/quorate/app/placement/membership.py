@@ -26,6 +26,7 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
 from quorate.app.transport.wire import HandOver, Reply, SendAnswer
+from quorate.backends.service import KeyReserved
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
 
 __all__ = ["Membership"]
@@ -148,8 +149,9 @@ class Membership:
                 if await self._register(session, msgspec.structs.replace(self.worker, name=name)):
                     return
             raise Rejected(f"{NAMES_MAX} workers run on {self.worker.node!r} already: give each a name of its own")
-        # The name of a worker that has just died is free only after its session has expired.
-        deadline = time.monotonic() + 2 * self._ttl
+        # The name of a worker that has just died is free only after its session has expired. Consul takes up
+        # to twice the time to live for that, and then reserves the name for once more.
+        deadline = time.monotonic() + self._ttl * (3.5 if self._client.capabilities.service == "consul" else 2)
         while not await self._register(session, msgspec.structs.replace(self.worker, leaving=False)):
             if time.monotonic() >= deadline:
                 raise Rejected(
@@ -163,19 +165,22 @@ class Membership:
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
         is_marked = self._excludes_older or bool(table.marked)
-        committed = await commit_with_reserve(
-            self._client.transaction()
-            .when(op.missing(key), *(op.missing(component_key(name)) for name in new))
-            .then(
-                op.put(key, _encode(worker), owned=True),
-                *(
-                    op.put(component_key(name), encode_declaration(declaration, is_marked=is_marked))
-                    for name, declaration in new.items()
-                ),
+        try:
+            committed = await commit_with_reserve(
+                self._client.transaction()
+                .when(op.missing(key), *(op.missing(component_key(name)) for name in new))
+                .then(
+                    op.put(key, _encode(worker), owned=True),
+                    *(
+                        op.put(component_key(name), encode_declaration(declaration, is_marked=is_marked))
+                        for name, declaration in new.items()
+                    ),
+                )
+                .otherwise(op.get(key)),
+                session=session,
             )
-            .otherwise(op.get(key)),
-            session=session,
-        )
+        except KeyReserved:
+            return False
         if not committed:
             if committed.results[0] is not None:
                 return False
