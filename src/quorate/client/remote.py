@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import atexit
 import os
+import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.client._client import NativeClient
+from quorate.client.background import LEAVE_SECONDS
 from quorate.client.flow import Flow
 from quorate.client.native import NativeBackend
 from quorate.client.outcomes import checked
+from quorate.engine._engine import check_interpreter
+from quorate.errors import ConfigError
 from quorate.store.views import Result
 
 __all__ = ["RemoteBackend"]
@@ -86,4 +91,17 @@ def _begin_in_child() -> None:
         backend.begin_in_child()
 
 
+def _end_threads() -> None:
+    """Close all clients and wait for their threads: Python aborts if a daemon thread outlives a subinterpreter."""
+    for backend in list(_backends):
+        backend.close()
+    for thread in threading.enumerate():
+        if thread.name.startswith("quorate-"):
+            thread.join(LEAVE_SECONDS)
+
+
 os.register_at_fork(after_in_child=_begin_in_child)
+try:
+    check_interpreter()
+except ConfigError:  # this is a subinterpreter
+    atexit.register(_end_threads)

@@ -34,11 +34,15 @@ cdef dict _failures = {}  # address of a thread's owner -> the exception that en
 
 
 def check_interpreter() -> None:
-    """Raise ConfigError in a subinterpreter: a native thread that takes the GIL always enters the main interpreter."""
+    """Raise ConfigError in a subinterpreter, where a node cannot run.
+
+    A native thread that takes the GIL always enters the main interpreter. The threads of a node call Python code there.
+    The thread of a remote client does not, so clients need no such check.
+    """
     if not in_main_interpreter():
         raise ConfigError(
-            "quorate cannot run in a subinterpreter, because its native threads need the main interpreter; use "
-            "another process, or, under mod_wsgi, set WSGIApplicationGroup %{GLOBAL}"
+            "a node cannot run in a subinterpreter, because its native threads need the main interpreter; use "
+            "quorate.connect(), or, under mod_wsgi, set WSGIApplicationGroup %{GLOBAL}"
         )
 
 
@@ -61,7 +65,6 @@ cdef int thread_start(pthread_t *thread, void (*run)(void *owner) noexcept nogil
     cdef sigset_t all_signals
     cdef sigset_t previous
     cdef int result
-    check_interpreter()
     start = <ThreadStart *> malloc(sizeof(ThreadStart))
     if start == NULL:
         raise MemoryError
