@@ -17,7 +17,8 @@ import quorate.aio
 import quorate.app as q
 from app import ticks
 from quorate import ConfigError, InvalidArgument
-from quorate.app.jobs.schedule import Active, Cron, Every, Policy, Record, Schedule, advance, trigger
+from quorate.app.jobs.record import Active, Policy, Record, advance, trigger
+from quorate.app.jobs.schedule import Cron, Every, Schedule
 from quorate.app.placement import membership
 
 MINUTE = Every(60)
@@ -123,12 +124,34 @@ def test_latest_due_time_is_the_one_before() -> None:
         (lambda app: app.every("5s"), "invalid interval '5s'"),
         (lambda app: app.every(5, missed="never")(lambda: None), "invalid option of a job: Invalid enum value 'never'"),
         (lambda app: app.every(5, retry=-1)(lambda: None), "invalid retry=-1"),
-        (lambda app: app.every(5)(lambda one, two: None), "takes 2 arguments"),
     ],
 )  # fmt: skip
 def test_wrong_declaration_is_refused(declare: object, words: str) -> None:
     with pytest.raises(ConfigError, match=words.replace("*", r"\*")):
         declare(q.App("wrong"))  # type: ignore[operator]
+
+
+def test_jobs_take_resources_with_or_without_their_run() -> None:
+    app, names = q.App("jobs"), asyncio.Queue()
+
+    @app.every(1e9)
+    async def first(current: q.Run, names) -> None:
+        names.put_nowait(current.job)
+
+    @app.every(1e9)
+    async def second(names: asyncio.Queue) -> None:
+        names.put_nowait("second")
+
+    async def main() -> None:
+        async with quorate.aio.local() as client:
+            with pytest.raises(ConfigError, match="the job first: the parameter names"):
+                await app.run(client).__aenter__()
+            async with app.run(client, provide={"names": names}):
+                for job in app.jobs:
+                    await app.trigger(job)
+                    assert await names.get() == job
+
+    asyncio.run(asyncio.wait_for(main(), 60))
 
 
 def app_with_jobs(seen: list[q.Run]) -> q.App:

@@ -14,7 +14,8 @@ import quorate.app as q
 from quorate import CallFailed
 from quorate.app.hosting import agenda, host, problems
 from quorate.app.hosting.problems import KEPT_MAX, Problem, read_problems
-from quorate.app.jobs.schedule import Every, Policy, Record, advance
+from quorate.app.jobs.record import Policy, Record, advance
+from quorate.app.jobs.schedule import Every
 
 app = q.App("problems")
 broken: set[str] = set()

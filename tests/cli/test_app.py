@@ -167,12 +167,15 @@ def test_job_is_triggered_and_its_runs_are_listed(program: Path, url: str) -> No
     with Command("app", "run", "shop:app", "--url", url, cwd=program) as command:
         started(command, 1)
         assert re.search(
-            r"^nightly +cron '0 3 \* \* \*' in Europe/Berlin +\d{4}-\d\d-\d\dT0[12]:00:00Z *$", jobs(), re.M
+            r"^nightly +At 03:00 every day \(Europe/Berlin\) +\d{4}-\d\d-\d\dT0[12]:00:00Z *$", jobs(), re.M
         )
         run = jobs("nightly", "--trigger").strip()
         until(lambda: re.search(rf"^{re.escape(run)} +done .* 2$", jobs("nightly"), re.M))
         (job,) = json.loads(jobs("--json"))["jobs"]
         assert [(run["id"], run["state"], run["attempts"]) for run in job["runs"]] == [(run, "done", 2)]
+        assert jobs("nightly", "--pause") == "nightly is paused\n"
+        assert "next runs: paused" in jobs("nightly")
+        assert json.loads(jobs("nightly", "--resume", "--json")) == {"paused": False}
         done = quorate_app("jobs", "shop:app", "weekly", folder=program, url=url)
         assert (done.exit_code, "unknown job 'weekly'" in done.output) == (2, True)
         assert command.end() == 0

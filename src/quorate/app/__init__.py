@@ -35,7 +35,7 @@ except ImportError as error:
     raise ImportError("quorate.app needs msgspec: pip install msgspec cronsim") from error
 
 from quorate.app.application import App
-from quorate.app.jobs.component import Run
+from quorate.app.jobs.job import Run
 from quorate.app.model.component import Component
 from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.functions import wait

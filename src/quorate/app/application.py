@@ -11,8 +11,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import Any, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate.app.jobs.component import Job, Record, create_job, define_jobs
-from quorate.app.jobs.schedule import Cron, Every, Missed, Overlap, Policy, Schedule
+from quorate.app.jobs.component import define_jobs
+from quorate.app.jobs.control import JobControl
+from quorate.app.jobs.job import Job, create_job
+from quorate.app.jobs.record import Missed, Overlap, Policy, Record, create_policy
+from quorate.app.jobs.schedule import Cron, Every, Schedule
 from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
@@ -205,17 +208,17 @@ class App:
 
     def every(
         self,
-        seconds: float,
+        seconds: Duration,
         *,
         name: str = "",
         missed: Missed = "once",
         overlap: Overlap = "skip",
         retry: int = 3,
-        jitter: float = 0.0,
+        jitter: Duration = 0.0,
     ) -> Callable[[F], F]:
         """Declare a job that runs at a fixed interval, once in the whole cluster. The options are those of
         :meth:`cron`."""
-        return self._job(name, Every(seconds), Policy(missed, overlap, retry, jitter))
+        return self._job(name, Every(seconds), create_policy(missed, overlap, retry, jitter))
 
     def cron(
         self,
@@ -226,18 +229,18 @@ class App:
         missed: Missed = "once",
         overlap: Overlap = "skip",
         retry: int = 3,
-        jitter: float = 0.0,
+        jitter: Duration = 0.0,
     ) -> Callable[[F], F]:
         """Declare a job that runs by a cron expression. Each due time runs once in the whole cluster.
 
-        The function takes its :class:`~quorate.app.Run`, or no argument.
+        The function takes its :class:`~quorate.app.Run` and resources, or fewer parameters.
 
         * ``missed``: due times at which no worker ran. "once" runs the last of them, "all" runs each, "skip" none.
         * ``overlap``: what happens to a run that is due while the previous one is active: "skip", "queue" or "allow".
         * ``retry``: how often a run is repeated under the same id after it raised or its worker stopped.
         * ``jitter``: start up to this many seconds late, so that jobs do not all start at the same time.
         """
-        return self._job(name, Cron(expression, tz), Policy(missed, overlap, retry, jitter))
+        return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
 
     def _job(self, name: str, schedule: Schedule, policy: Policy) -> Callable[[F], F]:
         def decorate(function: F) -> F:
@@ -253,18 +256,24 @@ class App:
 
     async def trigger(self, job: str) -> str:
         """Run a job now, in addition to its due times. Returns the id of the run."""
-        id: str = await self._reference(job).trigger()
-        return id
+        return await self._control(job).trigger(job)
 
     async def record(self, job: str) -> Record:
         """Return the record of a job: its active runs, its waiting runs, and the last hundred that ended."""
-        record: Record = await self._reference(job).look()
-        return record
+        return await self._control(job).record(job)
 
-    def _reference(self, job: str) -> Any:
+    async def pause(self, job: str) -> None:
+        """Ignore the due times of a job on all workers until :meth:`resume`. Active runs finish."""
+        await self._control(job).set_paused(job, True)
+
+    async def resume(self, job: str) -> None:
+        """Let a paused job continue with its next due time."""
+        await self._control(job).set_paused(job, False)
+
+    def _control(self, job: str) -> JobControl:
         if job not in self.jobs:
             raise InvalidArgument(f"unknown job {job!r}: the app {self.name} has {', '.join(self.jobs) or 'none'}")
-        return self.definitions["jobs"].reference(job, 5.0, "", "")
+        return JobControl(self.name, self.running.caller, self.running.watcher.table)
 
     # Running
 

@@ -27,7 +27,8 @@ from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
 from quorate.app.hosting.turns import Facilities
-from quorate.app.jobs.component import Job, Scheduler
+from quorate.app.jobs.job import Job
+from quorate.app.jobs.scheduler import Scheduler
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -193,7 +194,9 @@ class Running:
         storage = Storage(self.store, self.clock, guard.require)
         self.host = host = Host(definitions, facilities, storage, self.caller, self.provide)
         if self.app.jobs:
-            self.scheduler = Scheduler(host, definitions["jobs"], self.app.jobs)
+            jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
+            self.scheduler = Scheduler(host, table, definitions["jobs"], jobs)
+            stack.callback(self.scheduler.close)
             self.resources.add({Scheduler: self.scheduler})
         for definition in definitions.values():
             self._attributes[definition] = self.resources.for_component(definition.cls)
@@ -207,6 +210,8 @@ class Running:
         address = await server.start(listen)
         stack.push_async_callback(server.stop)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
+        if self.scheduler is not None:
+            offers["jobs"] = self.scheduler.offer()
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
@@ -232,8 +237,6 @@ class Running:
         tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
         background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
-        if self.scheduler is not None:
-            background.append(self.scheduler.run())
         for work in background:
             stack.callback(tasks.start(work).cancel)
 

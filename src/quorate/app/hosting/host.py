@@ -80,6 +80,8 @@ class Host:
         """Whether the worker's session is certainly alive."""
         self.take_over: Callable[[HandOver, SendAnswer], None] = lambda message, answer: answer(End(message.id))
         """Claims slots that another worker hands over; see :class:`Membership`."""
+        self.on_slot_changed: Callable[[SlotId], None] = lambda slot_id: None
+        """Called when a slot was taken or given up."""
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
@@ -347,6 +349,7 @@ class Host:
         """Take over a slot that this worker has claimed."""
         definition = self._definitions[slot_id[0]]
         owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self._storage, self.agenda.written)
+        self.on_slot_changed(slot_id)
         definition.extensions.count("slot_taken", definition.name)
         if definition.state == "store" or reminders.has_reminders(definition):
             self.agenda.own(owned)
@@ -410,6 +413,7 @@ class Host:
         """Give up a slot whose claim is gone. Its callers get Moved, with the next claim if it is known."""
         if self.owned.get(owned.slot_id) is owned:
             del self.owned[owned.slot_id]
+            self.on_slot_changed(owned.slot_id)
             self._lost[owned.slot_id] = (owned.epoch, successor)
             self.facilities.problems.disown(owned.slot_id)
             owned.definition.extensions.count("slot_moved" if owned.is_moving else "slot_lost", owned.definition.name)

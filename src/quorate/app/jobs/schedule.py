@@ -1,54 +1,49 @@
-"""Decides when jobs are due and which runs to start. Pure: the time is an argument.
-
-A record contains everything that the cluster stores about one job. :func:`advance` brings it up to date.
-"""
+"""Schedules: the due times of an interval or a cron expression. Pure: the time is an argument."""
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
-from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, final
+from typing import Final, Protocol, final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-import msgspec
 from cronsim import CronSim, CronSimError
 
-from quorate.errors import ConfigError, InvalidArgument
-from quorate.ring import hash64
+from quorate.app.model.clock import Duration
+from quorate.app.model.slots import Timing
+from quorate.errors import ConfigError
 
-__all__ = [
-    "Active",
-    "Cron",
-    "Ended",
-    "Every",
-    "Failure",
-    "Missed",
-    "Outcome",
-    "Overlap",
-    "Policy",
-    "Record",
-    "Schedule",
-    "advance",
-]
+__all__ = ["Cron", "Every", "Schedule", "schedule_of"]
 
-Missed: TypeAlias = Literal["once", "all", "skip"]
-Overlap: TypeAlias = Literal["skip", "queue", "allow"]
-Outcome: TypeAlias = Literal["done", "failed", "interrupted", "skipped"]
-
-HISTORY_MAX: Final = 100
-WAITING_MAX: Final = 1000
-DUE_MAX: Final = 1000
-"""Highest number of due times that one step handles. The next step handles the rest."""
-LATE_SECONDS: Final = 10.0
-"""A due time counts as missed if no worker handled it for this long."""
-BACKOFF_SECONDS_MAX: Final = 60.0
-STOPPED: Final = "its worker stopped"
-"""The error of an interrupted run."""
+NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+WEEKDAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+FIELDS: Final = (
+    (range(60), ()), (range(60), ()), (range(24), ()), (range(1, 32), ()), (range(1, 13), MONTHS), (range(7), WEEKDAYS),
+)  # fmt: skip
+"""The values of the six fields, and their names."""
+UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
 class Schedule(Protocol):
     """Due times in seconds since 1970."""
+
+    timing: Timing
+
+    def describe(self) -> str:
+        """Return the schedule in words."""
 
     def after(self, time: float) -> Iterator[float]:
         """Yield the due times after a moment, in order."""
@@ -63,24 +58,33 @@ class Every:
 
     >>> list(zip(range(2), Every(10).after(25)))
     [(0, 30.0), (1, 40.0)]
+    >>> Every(timedelta(hours=1.5)).describe()
+    'Every 90 minutes'
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, interval: Duration) -> None:
+        seconds = interval.total_seconds() if isinstance(interval, timedelta) else interval
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0.01 <= seconds <= 1e9:
-            raise ConfigError(f"invalid interval {seconds!r}: expected a number of seconds from 0.01 on")
+            raise ConfigError(f"invalid interval {interval!r}: expected seconds or a timedelta, from 0.01 s to 1e9 s")
         self.seconds: Final = float(seconds)
+        self.timing = Timing(seconds=self.seconds)
+
+    def describe(self) -> str:
+        """See :class:`Schedule`."""
+        unit, length = next((unit for unit in UNITS if self.seconds % unit[1] == 0), ("second", 1))
+        return f"Every {unit}" if self.seconds == length else f"Every {self.seconds / length:.10g} {unit}s"
 
     def after(self, time: float) -> Iterator[float]:
         """See :class:`Schedule`."""
-        number = math.floor(time / self.seconds)
-        while True:
-            number += 1
-            if number * self.seconds > time:
-                yield number * self.seconds
+        return (number * self.seconds for number in itertools.count(self._count(time) + 1))
 
     def latest(self, time: float) -> float:
         """See :class:`Schedule`."""
-        return math.floor(time / self.seconds) * self.seconds
+        return self._count(time) * self.seconds
+
+    def _count(self, time: float) -> int:
+        number = round(time / self.seconds)  # the quotient of a due time may be just below a whole number
+        return number if number * self.seconds <= time else number - 1
 
     def __repr__(self) -> str:
         return f"every {self.seconds:g} s"
@@ -103,203 +107,74 @@ class Cron:
                 "the system has no time zones"
             ) from None
         try:
-            CronSim(expression, datetime(2000, 1, 1, tzinfo=timezone.utc))
+            fields = _split(expression)
+            self._parsed = CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=timezone.utc))
         except (CronSimError, AttributeError, TypeError) as error:
             raise ConfigError(
-                f"invalid cron expression {expression!r}: {error or 'expected minute, hour, day, month, weekday'}; for "
-                "example '0 3 * * *' is every day at 3"
+                f"invalid cron expression {expression!r}: {error}. Expected [second] minute hour day month weekday, as "
+                f"in '0 3 * * *' for every day at 3, or one of {', '.join(NICKNAMES)}"
             ) from None
         self.expression: Final = expression
         self.tz: Final = tz
+        self.timing = Timing(cron=expression, tz=tz)
+        # cronsim applies the rules for summer time only to five fields, so this class adds the seconds.
+        self._minutes, self._seconds = " ".join(fields[1:]), sorted(self._parsed.seconds)
 
-    def _from(self, time: float, reverse: bool = False) -> Iterator[float]:
-        start = datetime.fromtimestamp(time, self._zone)
-        for moment in CronSim(self.expression, start, reverse):
-            yield moment.timestamp()
+    def describe(self) -> str:
+        """See :class:`Schedule`."""
+        return f"{self._parsed.explain()} ({self.tz})"
 
     def after(self, time: float) -> Iterator[float]:
         """See :class:`Schedule`."""
-        return (due for due in self._from(time) if due > time)
+        for minute in CronSim(self._minutes, datetime.fromtimestamp(time - 60, self._zone)):
+            for second in self._seconds:
+                if (due := minute.timestamp() + second) > time:
+                    yield (time := due)
 
     def latest(self, time: float) -> float | None:
         """See :class:`Schedule`."""
-        return next((due for due in self._from(time + 60, reverse=True) if due <= time), None)
+
+        # Iterating backward disagrees with after() when the clocks change, so search with after() itself.
+        def is_due_within(seconds: int) -> bool:
+            return next(self.after(time - seconds), math.inf) <= time
+
+        span = next((4**power for power in range(17) if is_due_within(4**power)), None)
+        if span is None:
+            return None
+        return next(self.after(time - bisect.bisect_left(range(span), True, key=is_due_within)))
 
     def __repr__(self) -> str:
         return f"cron {self.expression!r} in {self.tz}"
 
 
-class Policy(msgspec.Struct, frozen=True):
-    """What to do with runs that cannot start in time, or that fail."""
-
-    missed: Missed = "once"
-    overlap: Overlap = "skip"
-    retry: int = 3
-    jitter: float = 0.0
+def schedule_of(timing: Timing) -> Schedule:
+    """Return the schedule that a worker has announced."""
+    return Cron(timing.cron, timing.tz) if timing.cron else Every(timing.seconds)
 
 
-class Active(msgspec.Struct):
-    """A run that has begun, or that begins at ``starts``. ``error`` is that of the attempt before, which ended at
-    ``failed_at``."""
+def _split(expression: str) -> list[str]:
+    """Return the six fields of an expression in the dialect of cronsim.
 
-    id: str
-    due: float
-    starts: float
-    attempt: int = 1
-    begun: bool = False
-    error: str = ""
-    failed_at: float = 0.0
-
-    @property
-    def attempts(self) -> int:
-        """How many attempts have begun."""
-        return self.attempt if self.begun else self.attempt - 1
-
-
-class Ended(msgspec.Struct, frozen=True):
-    """A run that has ended. ``error`` says why it failed or was skipped; ``ended`` is in seconds since 1970."""
-
-    id: str
-    due: float
-    outcome: Outcome
-    attempts: int
-    ended: float
-    error: str = ""
-
-
-class Failure(NamedTuple):
-    """The last failed attempt of a run. ``retry_at`` is None if its next attempt is running, or if there is none."""
-
-    run: str
-    error: str
-    attempts: int
-    failed_at: float
-    retry_at: float | None = None
-
-
-class Record(msgspec.Struct):
-    """The stored state of one job. All due times up to ``after`` have been handled."""
-
-    after: float
-    active: list[Active] = []
-    waiting: list[Active] = []
-    history: list[Ended] = []
-
-    def end(self, run: Active, outcome: Outcome, now: float, error: str = "") -> None:
-        """Move a run to the history."""
-        self.active = [active for active in self.active if active.id != run.id]
-        self.history = [*self.history, Ended(run.id, run.due, outcome, run.attempts, now, error)][-HISTORY_MAX:]
-
-    def last_failure(self) -> Failure | None:
-        """Return the latest failure, or None if a run has succeeded since."""
-        for run in reversed(self.active):
-            if run.error:
-                retry_at = None if run.begun else run.starts
-                return Failure(run.id, run.error, run.attempt - 1, run.failed_at, retry_at)
-        for ended in reversed(self.history):
-            if ended.outcome == "done":
-                return None
-            if ended.outcome != "skipped":
-                return Failure(ended.id, ended.error, ended.attempts, ended.ended)
-        return None
-
-
-def run_id(job: str, due: float) -> str:
-    """Return the id of the run for a due time.
-
-    >>> run_id("nightly", 10800)
-    'nightly@1970-01-01T03:00:00Z'
+    >>> _split("0 3 ? * sat-sun")
+    ['0', '0', '3', '*', '*', '6,0']
     """
-    moment = datetime(1970, 1, 1) + timedelta(seconds=due)
-    return f"{job}@{moment.isoformat(timespec='milliseconds' if moment.microsecond else 'seconds')}Z"
+    expression = expression.strip().lower()
+    fields = NICKNAMES.get(expression, expression).split()
+    if len(fields) not in (5, 6):
+        raise CronSimError("Wrong number of fields")
+    return [
+        "*" if field == "?" else ",".join(_unwrap(term, values, names) for term in field.split(","))
+        for field, (values, names) in zip(["0", *fields][-6:], FIELDS, strict=True)
+    ]
 
 
-def advance(
-    record: Record, job: str, schedule: Schedule, policy: Policy, now: float, ended: Mapping[str, str], alive: set[str]
-) -> tuple[list[Active], float]:
-    """Bring a record up to date. Returns the runs to start, and the time at which to call this function again.
-
-    ``ended`` contains the runs that have returned since the last call, with the text of the exception that they raised,
-    or an empty text. ``alive`` are the runs in progress. A run that had begun and is in neither was interrupted,
-    because its worker stopped.
-    """
-    for run in list(record.active):
-        if run.id in ended and not ended[run.id]:
-            record.end(run, "done", now)
-        elif run.begun and run.id not in alive:
-            error = ended.get(run.id, "")
-            if run.attempt > policy.retry:
-                record.end(run, "failed" if error else "interrupted", now, error or STOPPED)
-            else:
-                run.starts = now + (min(2.0 ** (run.attempt - 1), BACKOFF_SECONDS_MAX) if error else 0.0)
-                run.error, run.failed_at = error or STOPPED, now
-                run.attempt += 1
-                run.begun = False
-    for due in _new_due_times(record, schedule, policy, now):
-        _plan(record, Active(run_id(job, due), due, due + policy.jitter * _fraction(run_id(job, due))), policy, now)
-    while record.waiting and not record.active:
-        record.active.append(record.waiting.pop(0))
-    begin = [run for run in record.active if not run.begun and run.starts <= now]
-    for run in begin:
-        run.begun = True
-    starts = [run.starts for run in record.active if not run.begun]
-    return begin, min([next(schedule.after(record.after), math.inf), *starts])
-
-
-def trigger(record: Record, id: str, policy: Policy, now: float) -> None:
-    """Add a run that was requested by hand."""
-    _plan(record, Active(id, now, now), policy, now)
-
-
-def _plan(record: Record, run: Active, policy: Policy, now: float) -> None:
-    busy = bool(record.active or record.waiting)
-    if policy.overlap == "allow" or not busy:
-        record.active.append(run)
-    elif policy.overlap == "queue" and len(record.waiting) < WAITING_MAX:
-        record.waiting.append(run)
-    else:
-        reason = "the previous run was still active" if policy.overlap == "skip" else f"{WAITING_MAX} runs wait already"
-        record.end(run, "skipped", now, reason)
-
-
-def _new_due_times(record: Record, schedule: Schedule, policy: Policy, now: float) -> list[float]:
-    """Return the due times to run now, according to the policy for missed ones."""
-    due_times: list[float] = []
-    if policy.missed == "all":
-        for due in schedule.after(record.after):
-            if due > now or len(due_times) >= DUE_MAX:
-                break
-            due_times.append(due)
-    else:
-        latest = schedule.latest(now)
-        if latest is not None and latest > record.after:
-            due_times = [latest]
-    if due_times:
-        record.after = due_times[-1]
-    if policy.missed == "skip":
-        return [due for due in due_times if now - due <= LATE_SECONDS]
-    return due_times
-
-
-def _fraction(id: str) -> float:
-    """Return a number from 0 to 1 that depends only on the run, so that every worker computes the same jitter."""
-    return hash64(id) / 2.0**64
-
-
-def check_policy(policy: Policy) -> Policy:
-    """Return the policy. Raises ConfigError if an option has an invalid value."""
-    try:
-        policy = msgspec.convert(msgspec.to_builtins(policy), Policy)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"invalid option of a job: {error}") from None
-    if policy.retry < 0 or not 0 <= policy.jitter < math.inf:
-        raise ConfigError(f"invalid retry={policy.retry!r} or jitter={policy.jitter!r}: expected numbers from 0 on")
-    return policy
-
-
-def to_datetime(due: float) -> datetime:
-    """Return a due time as a datetime."""
-    try:
-        return datetime.fromtimestamp(due, timezone.utc)
-    except (ValueError, OverflowError, OSError):
-        raise InvalidArgument(f"{due!r} is not a time that can be shown") from None
+def _unwrap(term: str, values: range, names: tuple[str, ...]) -> str:
+    """Turn a range that wraps around, such as 22-2, into a list. Other terms stay as they are."""
+    numbers = {str(value): value for value in values} | dict(zip(names, values, strict=False))
+    if names == WEEKDAYS:
+        numbers["7"] = 7  # Sunday too
+    match = re.fullmatch(r"0?(\w+)-0?(\w+)(?:/([1-9]\d*))?", term)
+    if match is None or numbers.get(match[1], -1) <= numbers.get(match[2], math.inf):
+        return term
+    wrapped = [*range(numbers[match[1]], values.stop), *range(values.start, numbers[match[2]] + 1)]
+    return ",".join(map(str, wrapped[:: int(match[3] or 1)]))

@@ -8,7 +8,7 @@ import msgspec
 
 from quorate.ring import hash64
 
-__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "claim_key", "place_of", "slot_of"]
+__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "Timing", "claim_key", "place_of", "slot_of"]
 
 Slot: TypeAlias = int | str
 """A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
@@ -18,12 +18,22 @@ SlotId: TypeAlias = tuple[str, Slot]
 CLAIMS: Final = "live/claims/"
 
 
+class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The schedule of a job: an interval, or a cron expression in a time zone."""
+
+    seconds: float = 0.0
+    cron: str = ""
+    tz: str = "UTC"
+
+
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a worker announces about one component."""
 
     methods: tuple[str, ...] = ()
     where: tuple[str, ...] = ()
     """Labels that a worker needs to own a slot of the component."""
+    jobs: dict[str, Timing] = {}
+    """For the component ``jobs``: the jobs that the worker knows. Workers of Quorate 0.1 announce none."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

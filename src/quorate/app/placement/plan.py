@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.app.model.slots import Declaration, SlotId
+from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
 from quorate.ring import Member, Rendezvous, SlotMap
 
@@ -29,7 +30,7 @@ RELEASED_SHARE: Final = 1 / 256
 The worker serves the other slots meanwhile, and keeps them if nobody claims the released ones."""
 JOIN_PAUSE_SECONDS: Final = 0.1
 """Pause between the join of a worker and the new plan, because several workers often start together."""
-BUSY_SECONDS: Final = 1.0
+BUSY_SECONDS: Final = 0.2
 """How often a worker checks whether the jobs in a slot that has to move have ended."""
 RANK_PAUSE_SECONDS: Final = 0.3
 """The oldest worker writes the plan. If it has not done so after this time, the second oldest writes it, and so on."""
@@ -91,14 +92,19 @@ def next_plan(
         # Each singleton has its own order of preference, so that they do not all run in one worker.
         members = Rendezvous([Member(worker.name, worker.weight) for worker in candidates])
         return SlotMap([members[component]], slots=1)
+    has_jobs = any(worker.offers[component].jobs for worker in candidates if component in worker.offers)
+    if has_jobs:
+        candidates = without_outdated(component, candidates, cordons)
     wanted = sorted(_members(slots, stored, candidates, cordons), key=lambda member: member.name)
     if not wanted:
         return stored
     if stored is None or stored.slots != slots:
-        return SlotMap(wanted, slots=slots)
-    if sorted(stored.members, key=lambda member: member.name) == wanted:
-        return stored
-    return stored.plan(wanted).after
+        plan = SlotMap(wanted, slots=slots)
+    elif sorted(stored.members, key=lambda member: member.name) == wanted:
+        plan = stored
+    else:
+        plan = stored.plan(wanted).after
+    return place_jobs(component, plan, candidates) if has_jobs else plan
 
 
 def _members(slots: int, stored: SlotMap | None, candidates: list[Worker], cordons: Container[str]) -> Iterator[Member]:
@@ -139,7 +145,7 @@ class Placer:
 
     ``held`` contains the slots that the worker owns. The caller adds slots to ``claiming`` and ``releasing`` while it
     carries out a decision, and removes them afterwards. ``is_busy`` says whether a job runs in a slot: the slot then
-    stays until the job has ended, or the worker leaves.
+    stays until the job has ended.
     """
 
     def __init__(
@@ -228,15 +234,13 @@ class Placer:
             others = (
                 slot_id
                 for slot_id in targets.others
-                if slot_id in self.held
-                and slot_id not in self.releasing
-                and not self._stays(slot_id, targets, decisions, now)
+                if slot_id in self.held and slot_id not in self.releasing and not self._stays(slot_id, decisions, now)
             )
             decisions.releases += itertools.islice(others, room)
 
-    def _stays(self, slot_id: SlotId, targets: Targets, decisions: Decisions, now: float) -> bool:
-        """Return whether a slot waits for the end of its jobs. A worker that leaves does not wait."""
-        if not self._is_busy(slot_id) or all(candidate.name != self.name for candidate in targets.candidates):
+    def _stays(self, slot_id: SlotId, decisions: Decisions, now: float) -> bool:
+        """Return whether a slot waits for the end of its jobs. If the worker leaves, its scheduler ends them."""
+        if not self._is_busy(slot_id):
             return False
         decisions.wake(now + BUSY_SECONDS)
         return True

@@ -1,0 +1,75 @@
+"""A declared job, and what its function learns about a run."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any
+
+from quorate.app.jobs.record import Policy
+from quorate.app.jobs.schedule import Schedule
+from quorate.app.model.functions import call_function
+from quorate.app.model.resources import Resources
+
+__all__ = ["Job", "Run", "create_job"]
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """One run of a job.
+
+    ``id`` is unique for each due time, and stays the same when the run is repeated: use it to identify what the run
+    writes. ``epoch`` grows with each worker that owns the job: a database that compares it can refuse writes of a
+    worker that has been replaced.
+    """
+
+    id: str
+    job: str
+    due: datetime
+    epoch: int
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A function with its schedule."""
+
+    name: str
+    function: Callable[..., Any]
+    schedule: Schedule
+    policy: Policy
+    takes_run: bool
+    resources: Mapping[str, object] = field(default_factory=dict)
+
+    def with_resources(self, resources: Resources) -> Job:
+        """Return the job with a worker's resources for its further parameters. Raises ConfigError."""
+        selected = resources.for_function(self.function, f"the job {self.name}", skip=int(self.takes_run))
+        return replace(self, resources=selected)
+
+    @property
+    def runs_in_thread(self) -> bool:
+        """Whether the job is a plain function, which nothing can interrupt."""
+        return not any(map(inspect.iscoroutinefunction, (self.function, inspect.unwrap(self.function))))
+
+    async def call(self, run: Run) -> None:
+        """Call the function. A function that is not a coroutine function runs in a thread."""
+        await call_function(self.function, *([run] if self.takes_run else []), **self.resources)
+
+
+def create_job(name: str, function: Callable[..., Any], schedule: Schedule, policy: Policy) -> Job:
+    """Return a job. Its first parameter takes the run, unless it has a default or the type of a resource."""
+    first = next(iter(inspect.signature(function).parameters.values()), None)
+    takes_run = (
+        first is not None
+        and first.default is first.empty
+        and first.kind in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD)
+        and (
+            first.name.strip("_") in ("run", "")
+            or first.annotation is first.empty
+            or re.search(r"\b(Run|Any|object)\b", str(first.annotation)) is not None  # it may be postponed
+        )
+    )
+    return Job(name, function, schedule, policy, takes_run)

@@ -1,0 +1,136 @@
+"""Gives the jobs in this worker's slots their steps, and keeps a slot here while a job runs in it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Mapping
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.invocation import Refused, Work
+from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.jobs.job import Job
+from quorate.app.jobs.runner import Runner
+from quorate.app.model.clock import Alarm
+from quorate.app.model.definition import Definition
+from quorate.app.model.slots import Offer, SlotId
+from quorate.app.model.state import State
+from quorate.app.placement.table import Table
+from quorate.errors import QuorateError
+
+__all__ = ["Scheduler"]
+
+POLL_SECONDS: Final = 0.5
+"""How soon the scheduler notices that the clock was set or that its worker leaves, and repeats a failed step."""
+STEP_SECONDS: Final = 30.0
+GRACE_SECONDS: Final = 5.0
+"""How long runs may go on in a worker that leaves or is drained."""
+
+
+@final
+class Scheduler:
+    """The jobs of one worker."""
+
+    def __init__(self, host: Host, table: Table, definition: Definition, jobs: Mapping[str, Job]) -> None:
+        self._host = host
+        self._table = table
+        self._definition = definition
+        self._changed = asyncio.Event()
+        self.runners: Final = {name: Runner(job, host.facilities, self._changed.set) for name, job in jobs.items()}
+        self._slots: dict[SlotId, list[Runner]] = {}
+        for name, runner in self.runners.items():
+            self._slots.setdefault((definition.name, definition.slot_of(name.encode())), []).append(runner)
+        self._stepping: set[Runner] = set()
+        self._leaving: dict[Runner, float] = {}
+        """The jobs that start no more runs here, with the monotonic time at which their runs are interrupted."""
+        host.on_slot_changed = self._slot_changed
+        self._task = host.facilities.tasks.start(self._run())
+
+    def offer(self) -> Offer:
+        """Return what this worker announces about its jobs."""
+        timings = {name: runner.job.schedule.timing for name, runner in self.runners.items()}
+        return msgspec.structs.replace(self._definition.offer(), jobs=timings)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing runs or is due in the slots of this worker, and the alarm for the next time is set."""
+        is_busy = any(runner.tasks or runner.is_due for runner in self.runners.values())
+        return not (is_busy or self._stepping or self._changed.is_set())
+
+    def close(self) -> None:
+        """Start no more steps."""
+        self._task.cancel()
+
+    def _slot_changed(self, slot_id: SlotId) -> None:
+        for runner in self._slots.get(slot_id, ()):
+            self._leaving.pop(runner, None)
+            runner.own(self._host.owned.get(slot_id))
+
+    async def _run(self) -> None:
+        loop, clock = asyncio.get_running_loop(), self._host.facilities.runtime.clock
+        while True:
+            self._changed.clear()
+            slots = [self._host.owned[slot_id] for slot_id in self._slots if slot_id in self._host.owned]
+            candidates = self._table.candidates(self._definition.name)
+            can_move = any(worker.node not in self._table.cordons for worker in candidates)
+            staying, due = {worker.name for worker in candidates}, math.inf
+            for owned in slots:
+                if not owned.closing:
+                    claim = self._table.claim(*owned.slot_id)
+                    self._prepare_move(owned, can_move and claim is not None and claim.worker not in staying)
+                    due = min(due, self._start_steps(owned))
+            alarms: list[Alarm] = [loop.call_later(POLL_SECONDS, self._changed.set)]
+            if due < math.inf:
+                alarms.append(clock.call_later(max(due - clock.now(), 0.0), self._changed.set))
+            try:
+                await self._changed.wait()
+            finally:
+                for alarm in alarms:
+                    alarm.cancel()
+
+    def _prepare_move(self, owned: OwnedSlot, is_leaving: bool) -> None:
+        """Wind the jobs of a slot down if the worker leaves. While a thread holds the slot, async jobs may go on."""
+        runners, now = self._slots[owned.slot_id], time.monotonic()
+        has_thread = is_leaving and any(runner.tasks and runner.job.runs_in_thread for runner in runners)
+        for runner in runners:
+            if is_leaving and (runner.job.runs_in_thread or not has_thread):
+                if now >= self._leaving.setdefault(runner, now + GRACE_SECONDS):
+                    runner.interrupt()
+            elif self._leaving.pop(runner, None) is not None:
+                runner.wake()
+
+    def _start_steps(self, owned: OwnedSlot) -> float:
+        """Start the steps that are due in a slot, and return the time of the next one."""
+        runners = self._slots[owned.slot_id]
+        for runner in runners:
+            if runner.is_due and runner not in self._stepping:
+                self._stepping.add(runner)
+                self._host.facilities.tasks.start(self._step(runner, owned))
+        owned.running_jobs = sum(len(runner.tasks) + runner.starting for runner in runners)
+        return min((runner.due for runner in runners if runner not in self._stepping), default=math.inf)
+
+    async def _step(self, runner: Runner, owned: OwnedSlot) -> None:
+        async def step(work: Work, component: object, state: State) -> None:
+            try:
+                await runner.step(owned, state, may_start=runner not in self._leaving)
+            except QuorateError as error:
+                raise Refused(error) from None
+
+        work, key = Work("hook", "step", STEP_SECONDS, step), runner.job.name.encode()
+        try:
+            self._host.invoke(owned, key, work)
+        except QuorateError as error:
+            work.fail(error)
+        failure, problems = await work.outcome, self._host.facilities.problems
+        if failure is None:
+            problems.remove(owned, key, "schedule")
+        else:
+            problems.add(owned, key, "schedule", failure)
+            await asyncio.sleep(POLL_SECONDS)
+            runner.wake()
+        self._stepping.remove(runner)
+        self._changed.set()
