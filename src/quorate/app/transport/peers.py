@@ -215,23 +215,23 @@ class Peers:
         self._peers: dict[str, Peer] = {}
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._gone: set[str] = set()
-        self._checking: dict[Peer, asyncio.Task[None]] = {}
+        self._checking: list[asyncio.Task[None]] = []
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
 
     def _tick(self) -> None:
         self._ticker = self._deadlines.loop.call_later(TICK_SECONDS, self._tick)
-        self._checking = {peer: task for peer, task in self._checking.items() if not task.done()}
+        self._checking = [task for task in self._checking if not task.done()]
         for peer in self._peers.values():
             peer.tick()
-            if peer.is_silent and peer not in self._checking:
+            if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
-                self._checking[peer] = self._deadlines.loop.create_task(self._replace_if_stuck(peer))
+                self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
 
     async def _replace_if_stuck(self, peer: Peer) -> None:
         try:
             await self.probe(peer.name, peer.address)
         except Unreachable:
-            return  # the next tick tries again
+            return  # a later tick tries again
         for _ in range(PING_TICKS):
             await asyncio.sleep(TICK_SECONDS)
         if peer.is_silent and isinstance(peer.channel, Connection) and peer.channel.open:
@@ -348,7 +348,7 @@ class Peers:
     def close(self) -> None:
         """Close all connections."""
         self._ticker.cancel()
-        for task in (*self._opening.values(), *self._checking.values()):
+        for task in (*self._opening.values(), *self._checking):
             task.cancel()
         for peer in list(self._peers.values()):
             if peer.channel is not None:
