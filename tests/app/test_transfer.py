@@ -193,6 +193,7 @@ def test_worker_that_slept_through_a_migration_does_not_rejoin(run, url, start_w
     assert deposit(url, None, slots=3) == 1
 
 
+@pytest.mark.slow
 def test_incomplete_copy_fails_verification(run, url, monkeypatch):
     fill(url, None)
     restore = ClusterRows.restore

@@ -6,6 +6,8 @@ import pytest
 
 from quorate.testing import StateStoreSuite
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def bare_store(url, app="shop"):
@@ -29,14 +31,12 @@ class TestPostgres(StateStoreSuite):
         return bare_store(self.url, self.app)
 
 
-@pytest.mark.slow
 class TestBehindPgBouncer(TestPostgres):
     @pytest.fixture(autouse=True)
     def database(self, pgbouncer):
         self.url, self.app = pgbouncer.store_url(), "shop"
 
 
-@pytest.mark.slow
 class TestLimitedRole(TestPostgres):
     @pytest.fixture(autouse=True)
     def database(self, postgres):

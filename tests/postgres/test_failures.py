@@ -93,7 +93,8 @@ def test_failure_is_reported_and_heals(postgres, url, store, schema, name, kind,
     deposit(url, store, 100)
 
     async def main():
-        async with app.run(url, store=store, ttl=PATIENCE):
+        # A second connection might be opening while the fault begins, and escape it.
+        async with app.run(url, store=f"{store}&connections=1", ttl=PATIENCE):
             await account("ben").deposit(50)
             await asyncio.to_thread(begin)
             calls = [lambda t: account("ben", t).add(1), lambda t: account("ben", t).deposit(1)]

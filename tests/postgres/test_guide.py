@@ -23,6 +23,7 @@ def test_examples_work_as_shown(postgres, url, tmp_path):
             page.run(dataclasses.replace(block, mark="") if "test_guide" in block.mark else block, f"line {block.line}")
 
 
+@pytest.mark.timeout(300)
 def test_benchmark_measures_every_row():
     command = [sys.executable, TREE / "bench/app_stores.py", "--keys=1000", "--rounds=1", "--seconds=0.2", "--json"]
     results = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)

@@ -92,3 +92,32 @@ def test_plans_made_for_empty_tables_read_few_rows_of_large_ones(postgres):
 
     asyncio.run(main())
     assert total("seq_tup_read + idx_tup_fetch") < 1000
+
+
+def test_connections_of_pgbouncer_keep_their_settings(pgbouncer):
+    async def main():
+        await asyncio.gather(*(asyncio.to_thread(pgbouncer.sql, "SELECT pg_sleep(0.3)") for _ in range(3)))
+        async with bare_store(pgbouncer.store_url()) as store:
+            await store.take(("Cart", 1), 1)
+
+    asyncio.run(main())
+    assert pgbouncer.sql(*["SHOW jit"] * 6).split() == ["on"] * 6
+
+
+def test_stricter_default_isolation_fails_no_commit(postgres):
+    async def write(store, slot):
+        await store.take(("Cart", slot), 1)
+        address, version = Address("Cart", slot, b"%d" % slot), 0
+        for value in (b"value", None) * 20:
+            version = await store.commit(Commit(address, 1, version, b"head", [Entry("item", b"a", value)]))
+        assert await store.load(address) == (version, b"head")
+
+    async def work(url, slots):
+        async with bare_store(url) as store:
+            await asyncio.gather(*(write(store, slot) for slot in slots))
+
+    async def main():
+        url = f"{postgres.store_url()}&default_transaction_isolation=serializable"
+        await asyncio.gather(*(work(url, range(start, start + 8)) for start in range(0, 32, 8)))
+
+    asyncio.run(main())

@@ -29,6 +29,8 @@ from quorate.errors import (
 
 __all__ = ["Database"]
 
+CONFLICTS_MAX: Final = 20
+
 _REFUSALS: Final[dict[str, type[QuorateError]]] = {
     OTHER_OWNER: ConfigError,
     OTHER_VERSION: Unsupported,
@@ -134,14 +136,17 @@ class Database:
             statement = connection.statements.get(query)
             if statement is None:
                 text = query.replace("{schema}", f'"{self.url.schema}"')
+                # asyncpg switches JIT off and on while it looks types up. All of that must reach the same server.
+                await connection.driver.execute("BEGIN")
                 statement = connection.statements[query] = await connection.driver.prepare(text, name="")
+                await connection.driver.execute("COMMIT")
             is_sent = True
-            rows: list[Any] = await statement.fetch(*arguments)
+            rows = await _fetch_despite_conflicts(statement, arguments)
             is_reusable = True
             return rows
         except Exception as error:
             failure = self._translate(asyncio.TimeoutError() if is_late else error, is_commit and is_sent)
-            is_reusable = isinstance(failure, (LimitExceeded, Rejected))
+            is_reusable = is_sent and isinstance(failure, (LimitExceeded, Rejected))
             if not is_reusable:
                 self._close_idle()  # they lead to the same server; new ones may find its successor
             raise failure from None
@@ -165,3 +170,16 @@ class Database:
         if may_be_stored:
             return Indeterminate(f"{store} may or may not have stored the commit: {reason}")
         return Unreachable(f"{store} is unavailable: {reason or type(error).__name__}")
+
+
+async def _fetch_despite_conflicts(statement: Any, arguments: tuple[object, ...]) -> list[Any]:
+    """Repeat a statement that was rolled back in favor of another transaction."""
+    conflicts = 0
+    while True:
+        try:
+            rows: list[Any] = await statement.fetch(*arguments)
+            return rows
+        except (asyncpg.SerializationError, asyncpg.DeadlockDetectedError):  # noqa: PERF203
+            conflicts += 1
+            if conflicts == CONFLICTS_MAX:
+                raise

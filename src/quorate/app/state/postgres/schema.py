@@ -203,6 +203,7 @@ CREATE PROCEDURE {schema}.quorate_take(
     _app integer, _cluster text, _components text[], _slots text[], INOUT _epochs bigint[]
 ) LANGUAGE plpgsql AS $$
 BEGIN
+    {read_committed}
     PERFORM {schema}.quorate_begin();
     PERFORM FROM {schema}.quorate_apps WHERE app = _app FOR SHARE;
     PERFORM {schema}.quorate_check(_app, _cluster);
@@ -216,6 +217,7 @@ END $$;
 -- Hands an app to a cluster, whose epochs start anew.
 CREATE PROCEDURE {schema}.quorate_assign(_app integer, _cluster text, _is_complete boolean) LANGUAGE plpgsql AS $$
 BEGIN
+    {read_committed}
     PERFORM {schema}.quorate_begin();
     UPDATE {schema}.quorate_apps SET cluster = _cluster, is_complete = _is_complete WHERE app = _app;
     DELETE FROM {schema}.quorate_slots WHERE app = _app;
@@ -318,6 +320,7 @@ CREATE PROCEDURE {schema}.quorate_commit(
     _names bytea[], _values bytea[], _dues float8[]
 ) LANGUAGE plpgsql AS $$
 BEGIN
+    {read_committed}
     PERFORM {schema}.quorate_begin();
     _accepted := {schema}.quorate_write_heads(
         _app, _cluster, _components, _slots, _keys, _epochs, _versions, _new_versions, _heads
@@ -358,6 +361,12 @@ END $$;
 _SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
     SET enable_bitmapscan = off SET enable_sort = off"""
 
+# After waiting for a lock, a procedure has to see what the holder committed, whatever the default of the database is.
+_READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read committed' THEN
+        COMMIT;
+        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    END IF;"""
+
 CREATE: Final = f"""
 DO $create$ BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}'));  -- first workers start together
@@ -372,5 +381,5 @@ DO $create$ BEGIN
     END IF;
     {_TABLES}{_CHECK}{_READS}{_WRITES}
 END $create$
-""".replace("{settings}", _SETTINGS)
+""".replace("{settings}", _SETTINGS).replace("{read_committed}", _READ_COMMITTED)
 """One statement that creates everything, unless it exists."""
