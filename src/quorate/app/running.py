@@ -22,6 +22,7 @@ from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
 from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
@@ -200,6 +201,7 @@ class Running:
             self.resources.add({Scheduler: self.scheduler})
         for definition in definitions.values():
             self._attributes[definition] = self.resources.for_component(definition.cls)
+        stack.callback(Maintenance(host, definitions, self.store).close)
         topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
         loop = asyncio.get_running_loop()

@@ -36,7 +36,7 @@ CANCEL_SECONDS: Final = 1.0
 class Activation(Turns):
     """An active key. ``on_failure`` is called if the key needs a new instance."""
 
-    __slots__ = ("__weakref__", "_activating", "_needs_hook", "_on_failure", "_timers", "ending", "key", "owned")
+    __slots__ = ("__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "owned")
 
     def __init__(
         self,
@@ -52,17 +52,17 @@ class Activation(Turns):
         self.key = key
         self.ending: asyncio.Task[None] | None = None
         self._on_failure = on_failure
-        self._activating: asyncio.Task[None] | None = None
+        self.activating: asyncio.Task[None] | None = None
         self._needs_hook = False
         self._timers: tuple[Timer, ...] = ()
 
     # Beginning
 
-    def begin(self, limit: asyncio.Semaphore, predecessor: asyncio.Task[None] | None) -> None:
+    def begin(self, limit: asyncio.Semaphore, predecessor: asyncio.Future[None] | None) -> None:
         """Activate the instance when the previous one has ended. ``limit`` bounds how many start at a time."""
-        self._activating = self.facilities.tasks.start(self._activate(limit, predecessor))
+        self.activating = self.facilities.tasks.start(self._activate(limit, predecessor))
 
-    async def _activate(self, limit: asyncio.Semaphore, predecessor: asyncio.Task[None] | None) -> None:
+    async def _activate(self, limit: asyncio.Semaphore, predecessor: asyncio.Future[None] | None) -> None:
         if predecessor is not None:
             await asyncio.wait([predecessor])
         await limit.acquire()
@@ -76,7 +76,7 @@ class Activation(Turns):
                 self._open(hook.name, hook.outcome.result())
         if self.ending is not None and self.waiting:  # casts wait for the end of an outage
             await asyncio.sleep(RETRY_SECONDS)
-        self._activating = None
+        self.activating = None
 
     def _initialize(self, hook: Work, component: Component[Any], state: StateView) -> Awaitable[None]:
         component.__init__()  # type: ignore[misc]
@@ -147,7 +147,7 @@ class Activation(Turns):
         for timer in self._timers:
             timer.cancel()
         self.ending = self.facilities.tasks.start(self._deactivate(reason, deadline))
-        if self._activating is not None and self.owned.closing:
+        if self.activating is not None and self.owned.closing:
             self.interrupt(self.moved())
         return self.ending
 
@@ -156,8 +156,8 @@ class Activation(Turns):
         return Moved(f"{self} does not belong to this worker any more (epoch {self.owned.epoch}); nothing was written")
 
     async def _deactivate(self, reason: str, deadline: float | None) -> None:
-        if self._activating is not None:
-            await asyncio.wait([self._activating])
+        if self.activating is not None:
+            await asyncio.wait([self.activating])
         await self.drain()
         if self._needs_hook and type(self.component).on_deactivate is not Component.on_deactivate:
             until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline

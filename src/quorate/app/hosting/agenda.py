@@ -9,10 +9,11 @@ Calls come first: only a few chores start at a time, and a key has at most one r
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Final, NamedTuple, final
 
 from quorate.app.hosting.owned import OwnedSlot
@@ -21,7 +22,7 @@ from quorate.app.hosting.turns import Facilities
 from quorate.app.model.clock import Alarm
 from quorate.app.state.messages import PAIR_BYTES
 from quorate.app.state.store import Entry, Kind
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Rejected
 
 __all__ = ["Agenda", "Chore"]
 
@@ -42,6 +43,7 @@ POLL_SECONDS: Final = 60.0
 RETRY_SECONDS: Final = 1.0
 """The pause after a first failure. It doubles with each further one."""
 RETRY_SECONDS_MAX: Final = 60.0
+HOLD_POLL_SECONDS: Final = 0.02
 
 _log = logging.getLogger("quorate.app")
 
@@ -212,6 +214,20 @@ class Agenda:
         elif chore not in waiting:
             waiting[chore] = None
             self._backlog += 1
+
+    @contextlib.asynccontextmanager
+    async def hold(self, chore: Chore, start_by: float) -> AsyncIterator[None]:
+        """Occupy the lane of a chore, and then run the chore. Raises Rejected if it is busy until ``start_by``."""
+        while chore.lane in self._lanes:
+            if time.monotonic() >= start_by:
+                raise Rejected("a delivery is under way, so nothing was changed: try again with --timeout 60")
+            await asyncio.sleep(HOLD_POLL_SECONDS)
+        self._lanes[chore.lane] = {chore: None}
+        self._backlog += 1
+        try:
+            yield
+        finally:
+            self._facilities.tasks.start(self._run_lane(chore.lane))
 
     def _end_turn(self, lane: Chore) -> None:
         self._weight -= self._starting.pop(lane, 0)

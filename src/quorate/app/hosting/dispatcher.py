@@ -41,7 +41,7 @@ class Dispatcher:
         """Start a call, or update a running one. Raises an error only if the call was not started."""
         if type(message) is Call:
             incoming = self._host.receive(message, self._answered, self._is_eager)
-            if message.id and not incoming.is_answered:
+            if message.id and incoming is not None and not incoming.is_answered:
                 self._calls[message.id] = incoming
         elif isinstance(message, Publish):
             self._topics.receive(message)

@@ -18,7 +18,7 @@ import logging
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.calling.caller import Caller
@@ -29,6 +29,7 @@ from quorate.app.hosting.incoming import Cast, Delivery, Idempotent, Incoming, S
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.hosting.outbox import Outbox
 from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.standalone import run_standalone
 from quorate.app.hosting.turns import Facilities
 from quorate.app.model.component import Component
@@ -38,7 +39,7 @@ from quorate.app.state.key import Storage
 from quorate.app.state.sweeps import sweep
 from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, End, HandOver, SendAnswer
-from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Unsupported
+from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["Host"]
 
@@ -82,6 +83,8 @@ class Host:
         """Claims slots that another worker hands over; see :class:`Membership`."""
         self.on_slot_changed: Callable[[SlotId], None] = lambda slot_id: None
         """Called when a slot was taken or given up."""
+        self.administer: Callable[[Call, SendAnswer], object] | None = None
+        """Serves the request of an operator; see :class:`Maintenance`."""
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
@@ -97,8 +100,8 @@ class Host:
         self._methods = {
             method.path: method for definition in definitions.values() for method in definition.methods.values()
         }
-        self._ending: dict[tuple[SlotId, bytes], asyncio.Task[None]] = {}
-        """Deactivations under way. A key waits for its own, also if its slot was lost and has come back."""
+        self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
+        """Deactivations and repairs under way. A key waits for its own, also if its slot was lost and has come back."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
         self._activation_limit = asyncio.Semaphore(ACTIVATING_MAX)
@@ -108,10 +111,13 @@ class Host:
 
     # Calls
 
-    def receive(self, call: Call, answer: SendAnswer, eager: bool = False) -> Incoming:
+    def receive(self, call: Call, answer: SendAnswer, eager: bool = False) -> Incoming | None:
         """Serve a call. Raises an error only if the call was not started. ``eager``: see :meth:`Turns.receive`."""
         method = self._methods.get(call.method)
         if method is None:
+            if call.method == ADMIN and self.administer is not None:
+                self.administer(call, answer)
+                return None
             definition = self._definitions.get(call.method.partition(".")[0])
             known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
             raise Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
@@ -276,7 +282,7 @@ class Host:
         """End an activation, unless it is ending. Calls that arrive in the meantime go to the next one."""
         owned, id = activation.owned, (activation.owned.slot_id, activation.key)
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def ended(task: asyncio.Future[None]) -> None:
             if self._ending.get(id) is task:
                 del self._ending[id]
             del owned.activations[activation.key]
@@ -288,6 +294,42 @@ class Host:
             self.active[owned.definition.name] -= 1
             self._ending[id] = activation.end(reason, deadline)
             self._ending[id].add_done_callback(ended)
+
+    async def between_instances(
+        self, owned: OwnedSlot, key: bytes, change: Callable[[], Awaitable[None]], start_by: float
+    ) -> None:
+        """Deactivate a key when its running calls have ended, and make a change before its next instance starts.
+
+        Raises Rejected if the key is still busy at ``start_by``.
+        """
+
+        async def wait_for_turn(task: asyncio.Future[None]) -> None:
+            await asyncio.wait([task], timeout=start_by - time.monotonic())
+            if not task.done():
+                raise Rejected(f"{owned.describe(key)} is busy, so nothing was changed: try a longer --timeout")
+
+        def release(_: object = None) -> None:
+            gate.set_result(None)
+            if self._ending.get(id) is gate:
+                del self._ending[id]
+
+        while (activation := owned.activations.get(key)) is not None and activation.ending is None:
+            if activation.activating is None:
+                self._deactivate(activation, "changed")
+            else:  # ending it now would fail the calls that wait for it
+                await wait_for_turn(activation.activating)
+        id = (owned.slot_id, key)
+        predecessor = self._ending.get(id)
+        gate = self._ending[id] = self.facilities.tasks.loop.create_future()
+        try:
+            if predecessor is not None:
+                await wait_for_turn(predecessor)
+            await change()
+        finally:
+            if predecessor is None:
+                release()
+            else:
+                predecessor.add_done_callback(release)
 
     async def passivate(self) -> None:
         """Deactivate keys that have been idle for as long as their component declares. Never returns."""

@@ -1,0 +1,173 @@
+"""An operator's connection to an app. It needs none of the app's code, and opening it writes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any, Final, TypeVar, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.calling.caller import Caller
+from quorate.app.hosting.requests import ADMIN, Request, Settle, Write
+from quorate.app.jobs.control import JobControl
+from quorate.app.model.extensions import Extensions
+from quorate.app.model.slots import Declaration
+from quorate.app.placement.table import FORMAT, SECRET, Worker
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.failures import decode_error
+from quorate.app.transport.peers import Peers
+from quorate.app.transport.wire import Call, Failure, Reply
+from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable, Unsupported
+
+__all__ = ["APPS", "Admin", "app_names", "listed", "open_admin"]
+
+T = TypeVar("T")
+
+APPS: Final = ".quorate/app/"
+RETRY_SECONDS: Final = 0.1
+
+
+async def app_names(client: Client) -> list[str]:
+    """Return the names of the apps in a cluster."""
+    names: list[str] = []
+    start = APPS
+    while rows := await client.range(start, f"{APPS}~", limit=1):
+        names.append(rows[0].key.decode().removeprefix(APPS).partition("/")[0])
+        start = f"{APPS}{names[-1]}0"  # skips all keys that begin with NAME/
+    return names
+
+
+def listed(names: Iterable[str]) -> str:
+    """Join names for an error message."""
+    return ", ".join(sorted(names)) or "none"
+
+
+@contextlib.asynccontextmanager
+async def open_admin(client: Client, name: str) -> AsyncIterator[Admin]:
+    """Connect to an app. Raises InvalidArgument if it does not exist."""
+    secret = await client.get(f"{APPS}{name}/{SECRET}")
+    if secret is None:  # the others are listed only now, because a grant may cover this app alone
+        known = listed(await app_names(client))
+        raise InvalidArgument(f"app {name!r} has never run in this cluster; expected one of {known}")
+    admin = Admin(client, name, secret.value)
+    await admin.watcher.start()
+    try:
+        yield admin
+    finally:
+        await admin.close()
+
+
+@final
+class Admin:
+    """The live ``table`` of an app, a ``client`` in its namespace, and connections to its workers."""
+
+    def __init__(self, cluster: Client, name: str, secret: bytes) -> None:
+        self.name: Final = name
+        self.cluster: Final = cluster
+        self.client: Final = cluster.namespace(f"{APPS}{name}/")
+        self.watcher: Final = TableWatcher(self.client)
+        self.table: Final = self.watcher.table
+        self.timeout: Final[float] = cluster._core.timeout
+        self._secret = secret
+        self._peers: dict[bool, Peers] = {}
+        self._jobs: dict[Peers, JobControl] = {}
+        self._failed_at: dict[str, float] = {}
+
+    async def close(self) -> None:
+        """Stop watching the table, and disconnect from the workers."""
+        for peers in self._peers.values():
+            peers.close()
+        await self.watcher.stop()
+
+    async def is_current(self) -> bool:
+        """Return False if the app has been removed since. Raises if the cluster does not answer."""
+        row = await self.client.get(SECRET)
+        return row is not None and row.value == self._secret
+
+    def declaration(self, component: str) -> Declaration:
+        """Return the declaration of a component. Raises InvalidArgument."""
+        if component not in self.table.declarations:
+            raise InvalidArgument(f"unknown component {component!r}; expected one of {listed(self.table.declarations)}")
+        return self.table.declarations[component]
+
+    def workers(self) -> list[Worker]:
+        """Return the workers that understand requests. Those that have failed to answer come last."""
+        workers = [worker for worker in self.table.workers.values() if worker.format >= FORMAT]
+        return sorted(workers, key=lambda worker: self._failed_at.get(worker.name, 0.0))
+
+    async def check_may_write(self) -> None:
+        """Raise AccessDenied for a read-only grant. Workers know no grants, so the cluster has to be asked."""
+        await self.client.delete("write-check")
+
+    def jobs(self) -> JobControl:
+        """Return the app's jobs."""
+        is_encrypted = any(worker.encrypted for worker in self.table.workers.values())
+        peers = self._peers_for(is_encrypted)
+        if peers not in self._jobs:
+            self._jobs[peers] = JobControl(self.name, Caller(self.watcher, peers, Extensions()), self.table)
+        return self._jobs[peers]
+
+    async def ask_any(self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
+        """Send a read to one worker after another, until one answers. Raises Unreachable otherwise."""
+        reason, deadline = "none runs", time.monotonic() + 2 * self.timeout
+        for worker in filter(among, self.workers()):
+            try:
+                return await self.ask(worker, request, result, self.timeout)
+            except (Unreachable, Indeterminate) as error:
+                reason = str(error)
+            self._failed_at[worker.name] = time.monotonic()
+            if time.monotonic() >= deadline:
+                break
+        raise Unreachable(f"no worker of the app {self.name} answers: {reason}")
+
+    async def change(self, request: Write | Settle) -> Any:
+        """Send a change to the owner of its key. It is repeated only while it certainly has not happened."""
+        await self.check_may_write()
+        address, deadline = request.address, time.monotonic() + self.timeout
+        refusal: QuorateError = Unreachable(
+            f"slot {address.slot} of {address.component} has no owner, and only its owner can change a key: start a "
+            "worker with `quorate app run MODULE:APP`"
+        )
+        while (seconds := deadline - time.monotonic()) > 0:
+            claim = self.table.claim(address.component, address.slot)
+            if claim is not None and (worker := self.table.workers.get(claim.worker)) is not None:
+                try:
+                    return await self.ask(worker, request, object, seconds)
+                except (Moved, Unreachable) as error:
+                    refusal = error
+            await self.watcher.change(RETRY_SECONDS)
+        raise refusal
+
+    async def ask(self, worker: Worker, request: Request, result: type[T], seconds: float) -> T:
+        """Send a request to one worker."""
+        if worker.format < FORMAT:
+            raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
+        call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
+        peer = await self._peers_for(worker.encrypted).connect(worker.name, worker.address, call.seconds)
+        answer = await peer.ask(call, time.monotonic() + call.seconds)
+        if isinstance(answer, Reply):
+            return msgspec.msgpack.decode(answer.value, type=result)
+        if isinstance(answer, Failure):
+            raise decode_error(answer)
+        if isinstance(answer, QuorateError):
+            raise answer
+        peer.forget(call.id)
+        raise RequestTimeout(f"the worker {worker.name} did not answer in time; the request may have taken effect")
+
+    def _peers_for(self, is_encrypted: bool) -> Peers:
+        peers = self._peers.get(is_encrypted)
+        if peers is None:
+            encryption = Encryption(self.table.certificates) if is_encrypted else None
+            name, deadlines = f"operator {socket.gethostname()} {os.getpid()}", Deadlines(asyncio.get_running_loop())
+            peers = self._peers[is_encrypted] = Peers(self.name, name, self._secret, deadlines, encryption)
+        elif peers.encryption is not None:
+            peers.encryption.update(self.table.certificates)
+        return peers

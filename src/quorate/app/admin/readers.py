@@ -1,0 +1,85 @@
+"""Read access to the store of an app: directly if possible, and otherwise through a worker."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import TypeAlias, TypeVar, final
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.hosting.requests import Entries, Keys, Listed, Load, Request, Scan
+from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, open_catalog, read_record
+from quorate.app.state.cluster import ClusterStore
+from quorate.app.state.store import Address, Entry, Kind, Row, StateStore
+from quorate.errors import LimitExceeded, Unreachable
+
+__all__ = ["Reader", "open_reader"]
+
+T = TypeVar("T")
+
+
+@final
+class WorkerReader:
+    """The reading half of a :class:`StateStore`. A page that does not fit into one answer is read in halves."""
+
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+
+    async def _ask(self, request: Request, result: type[T]) -> T:
+        try:
+            return await self._admin.ask_any(request, result)
+        except Unreachable as error:
+            raise Unreachable(f"{error}; start one, or let `quorate app` read the database with --store") from None
+        except LimitExceeded:
+            raise LimitExceeded("a value is too large for a worker's answer: pass --store to `quorate app`") from None
+
+    async def load(self, address: Address) -> tuple[int, bytes]:
+        """See :class:`StateStore`."""
+        return await self._ask(Load(address), tuple[int, bytes])
+
+    async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
+        """See :class:`StateStore`."""
+        return await self._ask(Keys(component, start, limit), list[bytes])
+
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        try:
+            return await self._ask(Scan(address, kind, start, end, limit), list[Entry])
+        except LimitExceeded:
+            if limit == 1:
+                raise
+        page = await self.scan(address, kind, start, end, limit // 2)
+        return page and page + await self.scan(address, kind, page[-1].name + b"\0", end, limit - len(page))
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """See :class:`StateStore`."""
+        after = after and msgspec.structs.replace(after, value=None)
+        try:
+            return await self._ask(Entries(component, kind, of, after, limit), list[Row])
+        except LimitExceeded:
+            if limit == 1:
+                raise
+        page = await self.entries(component, kind, of, after, limit // 2)
+        return page and page + await self.entries(component, kind, of, page[-1], limit - len(page))
+
+
+Reader: TypeAlias = StateStore | WorkerReader
+
+
+@contextlib.asynccontextmanager
+async def open_reader(admin: Admin, url: str = CLUSTER) -> AsyncIterator[Reader]:
+    """Open the store that an app has recorded. ``url`` is used only if that is a database."""
+    record = (await read_record(admin.client))[0] or Record()
+    check_finished(admin.name, record)
+    if record.identity == CLUSTER:
+        yield ClusterStore(admin.client)
+        return
+    with open_catalog(admin.name, url) as catalog:
+        if catalog is None:
+            yield WorkerReader(admin)
+        else:
+            yield catalog.open_store(await find_registration(catalog, admin.name, record), record.cluster)

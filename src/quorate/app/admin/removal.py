@@ -1,0 +1,182 @@
+"""Removes a component, a job or a whole app with all its state.
+
+A removal first keeps new workers from declaring its target, then looks for running ones, and only then deletes. The
+declaration goes last, so an interrupted removal stays visible and can be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Final, final
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.api import op
+from quorate.app.admin.connection import Admin, listed
+from quorate.app.admin.state import address_of
+from quorate.app.admin.stopped import StoppedApp
+from quorate.app.hosting.requests import Write
+from quorate.app.model.slots import Declaration, Offer
+from quorate.app.placement.table import FORMAT, PLANS, SECRET, WORKERS, Worker, component_key, encode_declaration
+from quorate.app.state.binding import (
+    CLUSTER,
+    RECORD,
+    Record,
+    check_finished,
+    find_registration,
+    open_catalog,
+    other_cluster,
+    other_store,
+    read_record,
+)
+from quorate.app.state.cluster import ClusterRows
+from quorate.app.state.head import decode_head
+from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.state.store import BulkStore, Row
+from quorate.errors import InvalidArgument, Rejected
+
+if TYPE_CHECKING:
+    from quorate.app.state.postgres.catalog import Catalog
+
+__all__ = ["Removal", "open_removal"]
+
+JOBS: Final = "jobs"
+REMOVING: Final = " (`quorate app remove` has not finished)"
+"""Ends the kind of a component during its removal. Workers of every version refuse to declare it then."""
+_COUNTED: Final = {
+    "head": "keys",
+    "item": "items",
+    "reminder": "reminders",
+    "message": "messages",
+    "failed": "messages",
+}
+
+
+@contextlib.asynccontextmanager
+async def open_removal(admin: Admin, url: str, component: str | None, job: str | None) -> AsyncIterator[Removal]:
+    """Prepare the removal of a component, of a job, or without either of the app. Nothing is written yet."""
+    record = (await read_record(admin.client))[0] or Record()
+    if component is not None or job is not None:
+        check_finished(admin.name, record)
+    is_database = record.identity not in ("", CLUSTER) and not record.identity.startswith("custom ")
+    with open_catalog(admin.name, url if is_database else CLUSTER) as catalog:
+        removal = Removal(admin, record, catalog, component, job)
+        await removal.check_undeclared()
+        if is_database and catalog is None:
+            raise other_store(admin.name, record, Record().shown)
+        yield removal
+
+
+@final
+class Removal:
+    """One removal. ``target`` describes what goes, and ``untouched`` names a store that it cannot open."""
+
+    def __init__(
+        self, admin: Admin, record: Record, catalog: Catalog | None, component: str | None, job: str | None
+    ) -> None:
+        self._admin = admin
+        self._record = record
+        self._catalog = catalog
+        self._component = component if job is None else JOBS
+        self._job = job
+        self.untouched: Final = record.shown if record.identity.startswith("custom ") else None
+        self.target = f"the app {admin.name}"
+        if job is not None:
+            self.target = f"the job {job} of {self.target}"
+        elif component is not None:
+            admin.declaration(component)
+            self.target = f"the component {component} of {self.target}"
+
+    async def check_undeclared(self) -> None:
+        """Raise Rejected while a worker declares the target."""
+        rows = await self._admin.client.range(prefix=WORKERS)  # the watched table may be behind
+        workers = [msgspec.json.decode(row.value, type=Worker) for row in rows]
+        names = [worker.name for worker in workers if self._is_declared_by(worker)]
+        if names:
+            advice = "stop them" if self._component is None else "delete it from the program and restart them"
+            raise Rejected(f"cannot remove {self.target} while workers declare it ({listed(names)}): {advice}")
+
+    def _is_declared_by(self, worker: Worker) -> bool:
+        if self._job is not None and worker.format >= FORMAT:  # older workers do not name their jobs
+            return self._job in worker.offers.get(JOBS, Offer()).jobs
+        return self._component is None or self._component in worker.offers
+
+    async def count(self) -> dict[str, int]:
+        """Return how many keys, map items, reminders and messages would go."""
+        counts = Counter(dict.fromkeys(_COUNTED.values(), 0))
+        async for rows in self._rows(await self._open_store()):
+            if self._job is not None:
+                rows = [row for row in rows if row.kind == "head" and decode_head(row.value or b"").value]
+            counts.update(_COUNTED[row.kind] for row in rows if row.kind in _COUNTED)
+        if self._job is not None and not counts["keys"] and self.untouched is None:
+            raise InvalidArgument(f"{self.target} has no record: see `quorate app keys {self._admin.name} {JOBS}`")
+        return dict(counts)
+
+    async def run(self) -> None:
+        """Remove the target. Raises Rejected if a worker has declared it meanwhile."""
+        await self.check_undeclared()
+        if self._component is None:
+            await self._remove_app()
+        elif self._job is None:
+            await self._remove_component(self._component)
+        elif self._admin.table.candidates(JOBS):
+            await self._admin.change(Write(address_of(self._admin, JOBS, self._job.encode()), None))
+        else:
+            await self._delete_rows()
+            self._job = None
+            if self.untouched is None and not any((await self.count()).values()):  # it was the last job
+                with contextlib.suppress(Rejected):
+                    await self._remove_component(JOBS)
+
+    async def _remove_component(self, name: str) -> None:
+        before = self._admin.declaration(name)
+        await self._declare(name, replace(before, kind=before.kind.removesuffix(REMOVING) + REMOVING))
+        try:
+            await self.check_undeclared()
+        except Rejected:
+            await self._declare(name, before)
+            raise
+        await self._delete_rows()
+        if self._catalog is not None:
+            remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
+            await self._catalog.declare(self._record.cluster, remaining)
+        await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
+
+    async def _declare(self, name: str, declaration: Declaration) -> None:
+        row = encode_declaration(declaration, is_marked=name in self._admin.table.marked)
+        await commit_with_reserve(self._admin.client.transaction().then(op.put(component_key(name), row)))
+
+    async def _remove_app(self) -> None:
+        admin, catalog = self._admin, self._catalog
+        await (await StoppedApp.read(admin.cluster, admin.name)).begin("remove", {})
+        if catalog is not None:
+            await self._delete_rows()
+            await catalog.declare(self._record.cluster, {})
+            await catalog.assign(await find_registration(catalog, admin.name, self._record), "", is_complete=True)
+        first, second = sorted((SECRET, RECORD))  # a repetition needs these two
+        for start, end in ((second + "\0", ""), (first + "\0", second), ("\0", first)):
+            await admin.client.delete_range(start, end)
+        await admin.client.transaction().then(op.delete(SECRET), op.delete(RECORD)).commit()
+
+    async def _open_store(self) -> BulkStore:
+        admin, catalog = self._admin, self._catalog
+        if catalog is None:
+            daemons = {name for name, value in admin.table.declarations.items() if value.kind.startswith("daemon")}
+            return ClusterRows(admin.client, daemons)
+        registration = await find_registration(catalog, admin.name, self._record)
+        if registration.cluster not in ("", self._record.cluster):
+            raise other_cluster(admin.name, catalog)
+        return catalog.open_store(registration, registration.cluster)
+
+    async def _rows(self, store: BulkStore) -> AsyncIterator[list[Row]]:
+        key = None if self._job is None else self._job.encode()
+        async for rows in store.dump():
+            yield [row for row in rows if self._component in (None, row.component) and key in (None, row.key)]
+
+    async def _delete_rows(self) -> None:
+        store = await self._open_store()
+        async for rows in self._rows(store):
+            await store.restore([replace(row, value=None) for row in rows])

@@ -1,0 +1,210 @@
+"""Keys, state, reminders and messages as JSON documents, which the commands print and the console renders.
+
+Reading never activates a key. A listing has a member ``next``: the cursor of its next page, or None on the last one.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from collections.abc import Sequence
+from typing import Any, Final, Literal, TypeAlias, TypeVar, final
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.readers import Reader
+from quorate.app.admin.values import key_fields, timestamp, to_json
+from quorate.app.hosting.requests import Listed, ParseKey, Settle
+from quorate.app.model.slots import slot_of
+from quorate.app.state.head import Head, decode_head
+from quorate.app.state.messages import StoredMessage
+from quorate.app.state.store import Address, Row
+from quorate.client.keys import prefix_end
+from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
+
+__all__ = ["Document", "Inspector", "address_of", "find_address"]
+
+T = TypeVar("T")
+Document: TypeAlias = dict[str, Any]
+
+MAPS_MAX: Final = 100
+PAGE_MESSAGES: Final = 500
+MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
+
+
+def address_of(admin: Admin, component: str, key: bytes | None) -> Address:
+    """Return the address of a stored key. A singleton has no key, and that of a daemon is its node or worker."""
+    declaration = admin.declaration(component)
+    if declaration.kind.startswith("singleton"):
+        if key:
+            raise InvalidArgument(f"{component} is a singleton: omit the key")
+        return Address(component, 0, b"")
+    is_daemon = declaration.kind.startswith("daemon")
+    if key is None:
+        missing = f"the name of a {declaration.kind.split()[2]}" if is_daemon else "a key"
+        raise InvalidArgument(f"{component} needs {missing}: `quorate app keys {admin.name} {component}` lists them")
+    if is_daemon:
+        return Address(component, key.decode(errors="replace"), b"")
+    return Address(component, slot_of(key, declaration.slots), key)
+
+
+async def find_address(admin: Admin, component: str, text: bytes | None) -> Address:
+    """Return the address of a key that a person has typed. Without a worker to parse it, it is taken literally."""
+    if text is not None and admin.declaration(component).kind == "sharded":
+        with contextlib.suppress(Unreachable):
+            text = await admin.ask_any(ParseKey(component, text), bytes, lambda worker: component in worker.offers)
+    return address_of(admin, component, text)
+
+
+@final
+class Inspector:
+    """Reads the state of an app."""
+
+    def __init__(self, admin: Admin, reader: Reader) -> None:
+        self.admin: Final = admin
+        self._reader = reader
+
+    async def keys(self, component: str, prefix: bytes, after: str | None, limit: int) -> Document:
+        """List the keys that have stored state, with their slots and owners."""
+        kind = self.admin.declaration(component).kind
+        start = prefix if after is None else _decode_cursor(after, bytes) + b"\0"
+        if kind.startswith("daemon"):
+            places = (str(slot).encode() for slot in self.admin.table.claims.get(component, ()))
+            keys = sorted(place for place in places if place >= start)
+        else:
+            keys = await self._reader.keys(component, start, limit + 1)
+        keys = [key for key in keys if key.startswith(prefix)]
+        return {
+            "keys": [self._describe(address_of(self.admin, component, key)) for key in keys[:limit]],
+            "next": _encode_cursor(keys[limit - 1]) if len(keys) > limit else None,
+        }
+
+    def _describe(self, address: Address) -> Document:
+        claim = self.admin.table.claim(address.component, address.slot)
+        key = address.slot.encode() if isinstance(address.slot, str) else address.key
+        return {
+            "component": address.component,
+            **key_fields(key),
+            "slot": address.slot,
+            "owner": claim and claim.worker,
+        }
+
+    async def head(self, address: Address) -> Head:
+        """Return the head of a key."""
+        try:
+            return decode_head((await self._reader.load(address))[1])
+        except msgspec.DecodeError as error:
+            raise Unsupported(f"cannot read the stored state: {error}; upgrade Quorate, or restore a backup") from None
+
+    async def state(self, address: Address) -> Document:
+        """Return the value of a key, and the names of its maps."""
+        head = await self.head(address)
+        maps, start = [], b""
+        for _ in range(MAPS_MAX):
+            entries = await self._reader.scan(address, "item", start, b"\xff", 1)
+            if not entries:
+                break
+            quoted = entries[0].name.partition(b"/")[0]
+            maps.append(unquote(quoted.decode()))
+            start = prefix_end(quoted + b"/")
+        return self._describe(address) | {
+            "has_value": bool(head.value),
+            "value": to_json(head.value[0]) if head.value else None,
+            "schema": head.schema if head.value else None,
+            "maps": maps,
+        }
+
+    async def items(self, address: Address, map: str, prefix: str, after: str | None, limit: int) -> Document:
+        """List the items of a map."""
+        generation = ((await self.head(address)).generations or {}).get(map, 0)
+        folder = f"{quote(map, safe='')}/{generation}/".encode()
+        start = folder + (prefix if after is None else _decode_cursor(after, str) + "\0").encode()
+        entries = await self._reader.scan(address, "item", start, prefix_end(folder + prefix.encode()), limit + 1)
+        items = {entry.name[len(folder) :].decode(): to_json(entry.value or b"") for entry in entries[:limit]}
+        return {"items": items, "next": _encode_cursor(list(items)[-1]) if len(entries) > limit else None}
+
+    # ``scope`` is one key, the name of a component, or None for the whole app.
+
+    async def reminders(self, scope: Address | str | None, after: str | None, limit: int) -> Document:
+        """List reminders."""
+        rows, cursor = await self._page(["reminder"], scope, after, limit)
+        reminders = [
+            self._describe(self._address(row)) | {"name": row.name.decode(), "due": timestamp(row.due or 0.0)}
+            for row in rows
+        ]
+        return {"reminders": reminders, "next": cursor}
+
+    async def messages(self, scope: Address | str | None, after: str | None, limit: int) -> Document:
+        """List the messages that were set aside, and then those that wait."""
+        rows, cursor = await self._page(MESSAGE_KINDS, scope, after, limit)
+        return {"messages": [self._describe_message(row) for row in rows], "next": cursor}
+
+    def _describe_message(self, row: Row) -> Document:
+        message = _message(row)
+        return self._describe(self._address(row)) | {
+            "id": message.id,
+            "state": "set aside" if row.kind == "failed" else "waiting",
+            "to": {"component": message.component, **key_fields(message.place.encode() or message.key)},
+            "method": message.method,
+            "arguments": to_json(message.arguments),
+            "sent_at": timestamp(message.sent_at),
+            "failures": message.failures,
+            "error": message.error or None,
+        }
+
+    async def settle(self, scope: Address | str | None, id: str, action: Literal["retry", "drop"]) -> int:
+        """Retry or drop a message, or with the id "all" those that were set aside. Returns their number."""
+        count, cursor = 0, None
+        while True:
+            rows, cursor = await self._page(["failed"] if id == "all" else MESSAGE_KINDS, scope, cursor, PAGE_MESSAGES)
+            for row in rows:
+                if id in ("all", _message(row).id):
+                    count += await self.admin.change(Settle(self._address(row), row.name, action))
+            if cursor is None or (count and id != "all"):
+                break
+        if not count and id != "all":
+            raise Rejected(f"there is no message {id!r}: it may have been delivered; see `quorate app messages`")
+        return count
+
+    def _address(self, row: Row) -> Address:
+        if not self.admin.declaration(row.component).kind.startswith("daemon"):
+            return address_of(self.admin, row.component, row.key)
+        # The daemons of a component share their untimed entries. Always choosing the same one serializes changes.
+        first = min(map(str, self.admin.table.claims.get(row.component, ())), default="")
+        return Address(row.component, first if row.slot is None else str(row.slot), b"")
+
+    async def _page(
+        self, kinds: Sequence[Listed], scope: Address | str | None, after: str | None, limit: int
+    ) -> tuple[list[Row], str | None]:
+        address = scope if isinstance(scope, Address) else None
+        components = sorted(self.admin.table.declarations)
+        if scope is not None:
+            components = [scope if isinstance(scope, str) else scope.component]
+            self.admin.declaration(components[0])
+        last = None if after is None else _decode_cursor(after, Row)
+        position = ("", "") if last is None else (last.kind, last.component)
+        rows: list[Row] = []
+        for kind in sorted(kinds):
+            for component in components:
+                if (kind, component) >= position and len(rows) <= limit:
+                    start = last if (kind, component) == position else None
+                    rows += await self._reader.entries(component, kind, address, start, limit + 1 - len(rows))
+        cursor = _encode_cursor(msgspec.structs.replace(rows[limit - 1], value=None)) if len(rows) > limit else None
+        return rows[:limit], cursor
+
+
+def _message(row: Row) -> StoredMessage:
+    return msgspec.msgpack.decode(row.value or b"", type=StoredMessage)
+
+
+def _encode_cursor(position: object) -> str:
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode(position)).decode().rstrip("=")
+
+
+def _decode_cursor(cursor: str, type: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(base64.urlsafe_b64decode(cursor.strip() + "=="), type=type)
+    except (ValueError, msgspec.DecodeError):
+        raise InvalidArgument(f"invalid cursor {cursor!r}: pass the one that the previous page ends with") from None

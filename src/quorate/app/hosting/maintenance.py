@@ -1,0 +1,160 @@
+"""Serves the requests of operators.
+
+State is changed between two instances of its key, so no code of the component takes part. The old instance cannot
+overwrite the change in ``on_deactivate``, and a key that cannot be activated because of its state can be repaired.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.hosting.agenda import Chore
+from quorate.app.hosting.host import Host
+from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.hosting.requests import Entries, Keys, Load, Measure, ParseKey, Request, Scan, Settle, Write
+from quorate.app.hosting.traffic import Meter, Traffic
+from quorate.app.model.definition import Definition
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.messages import StoredMessage
+from quorate.app.state.store import Address, Entry, StateStore
+from quorate.app.state.view import StateView
+from quorate.app.transport.failures import encode_error
+from quorate.app.transport.wire import Call, Reply, SendAnswer
+from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Unsupported
+
+__all__ = ["Maintenance", "parse_key"]
+
+WAITING_SHARE: Final = 0.8
+"""The part of its time that a change may wait for its turn. The rest is for the commit, or for a definite refusal."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Maintenance:
+    """Answers the requests in :mod:`quorate.app.hosting.requests`."""
+
+    def __init__(self, host: Host, definitions: Mapping[str, Definition], store: StateStore) -> None:
+        self._host = host
+        self._definitions = definitions
+        self._store = store
+        self._meter = Meter(host.facilities.runtime)
+        host.administer = lambda call, answer: host.facilities.tasks.start(self._answer(call, answer))
+
+    def close(self) -> None:
+        """Stop measuring."""
+        self._meter.stop()
+
+    async def _answer(self, call: Call, answer: SendAnswer) -> None:
+        try:
+            result = await self._serve(_decode(call.arguments), time.monotonic() + call.seconds * WAITING_SHARE)
+        except QuorateError as error:
+            answer(encode_error(call.id, error))
+        except Exception as error:  # a custom store may raise anything
+            _log.exception("a request of an operator has failed")
+            answer(encode_error(call.id, Indeterminate(f"the worker raised {error!r}; see its log")))
+        else:
+            answer(Reply(call.id, msgspec.Raw(msgspec.msgpack.encode(result))))
+
+    async def _serve(self, request: Request, start_by: float) -> object:
+        match request:
+            case Load(address):
+                return await self._store.load(address)
+            case Scan(address, kind, start, end, limit):
+                return await self._store.scan(address, kind, start, end, limit)
+            case Keys(component, start, limit):
+                return await self._store.keys(component, start, limit)
+            case Entries(component, listed, of, after, limit):
+                return await self._store.entries(component, listed, of, after, limit)
+            case ParseKey(component, text):
+                return parse_key(self._definitions[component], text)
+            case Measure():
+                return Traffic(self._meter.report(), self._host.active)
+            case Settle(address, name):
+                owned = self._owned(address)
+                async with self._host.agenda.hold(Chore.of(owned, address.key, "message", name), start_by):
+                    return await self._settle(owned, request)
+            case Write(address):
+                owned = self._owned(address)
+                write = functools.partial(self._write, owned, request)
+                await self._host.between_instances(owned, address.key, write, start_by)
+                return None
+
+    def _owned(self, address: Address) -> OwnedSlot:
+        owned = self._host.owned.get((address.component, address.slot))
+        if owned is None or owned.closing or not self._host.is_alive():
+            raise Moved(f"slot {address.slot} of {address.component} is moving; try again")
+        if owned.definition.state != "store":
+            raise InvalidArgument(f"{address.component} has state={owned.definition.state!r}, so it stores nothing")
+        return owned
+
+    @contextlib.contextmanager
+    def _open(self, owned: OwnedSlot, address: Address) -> Iterator[KeyState]:
+        if self._owned(address) is not owned:
+            raise Moved(f"slot {address.slot} of {address.component} has moved; try again")
+        with contextlib.closing(owned.open(address.key)) as state:
+            yield state
+
+    async def _write(self, owned: OwnedSlot, request: Write) -> None:
+        with self._open(owned, request.address) as state:
+            await state.load()
+            if request.map is None:
+                schema = state.latest.schema if state.latest.value else owned.definition.cls.schema
+                value = () if request.value is None else (msgspec.Raw(request.value),)
+                await state.commit(Changes(schema=schema if request.schema is None else request.schema, value=value))
+            else:
+                items = StateView(state, owned.definition, lambda: None).map(request.map, msgspec.Raw)
+                if request.item is None:
+                    await items.clear()
+                elif request.value is None:
+                    await items.delete(request.item)
+                else:
+                    await items.put(request.item, msgspec.Raw(request.value))
+            self._host.facilities.problems.remove(owned, request.address.key, "on_activate")
+            _log.warning("an operator has changed the state of %s", state.shown)
+
+    async def _settle(self, owned: OwnedSlot, request: Settle) -> bool:
+        with self._open(owned, request.address) as state:
+            entry = await state.get("failed", request.name) or await state.get("message", request.name)
+            if entry is None or entry.value is None:
+                return False
+            message, changes = msgspec.msgpack.decode(entry.value, type=StoredMessage), Changes()
+            if entry.kind == "failed":
+                changes.add(Entry("failed", entry.name, None))
+                if request.action == "retry":  # under a new number, because the receiver has skipped the old one
+                    changes.messages.append(msgspec.structs.replace(message, failures=0, error=""))
+            elif request.action == "drop":
+                changes.remove_message(entry.name)
+            if changes:  # a waiting message is retried anyway when its lane is released
+                await state.commit(changes)
+            _log.warning("an operator has asked to %s the message %s of %s", request.action, message.id, state.shown)
+            return True
+
+
+def _decode(data: bytes) -> Request:
+    try:
+        request: Request = msgspec.msgpack.decode(data, type=Request)
+    except msgspec.DecodeError as error:
+        raise Unsupported(f"this worker does not know the request ({error}): upgrade it") from None
+    return request
+
+
+def parse_key(definition: Definition, text: bytes) -> bytes:
+    """Return the stored form of a key that a person has typed: text or JSON, whose outer quotes are optional."""
+    errors = []
+    for data in (text,) if definition.key_type is str else (text, b'"%b"' % text):
+        try:
+            return definition.encode_key(definition.decode_key(data))
+        except (ValueError, msgspec.DecodeError) as error:  # noqa: PERF203
+            errors.append(error)
+    expected = getattr(definition.key_type, "__name__", definition.key_type)
+    shown = text.decode(errors="backslashreplace")
+    raise InvalidArgument(f"invalid key {shown!r} for {definition.name}: expected {expected} ({errors[0]})")

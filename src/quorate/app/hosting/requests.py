@@ -1,0 +1,89 @@
+"""What an operator can ask of a worker. Pure.
+
+A request is the argument of a call to the method ``ADMIN``, which workers of Quorate 0.1 answer with Unsupported.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from quorate.app.state.store import Address, Kind, Row
+
+__all__ = [
+    "ADMIN", "Entries", "Keys", "Listed", "Load", "Measure", "ParseKey", "Request", "Scan", "Settle", "Write",
+]  # fmt: skip
+
+ADMIN: Final = ".admin"
+
+Listed: TypeAlias = Literal["reminder", "message", "failed"]
+
+
+class Load(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.load`. Any worker answers this and the other reads."""
+
+    address: Address
+
+
+class Scan(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.scan`."""
+
+    address: Address
+    kind: Kind
+    start: bytes
+    end: bytes
+    limit: int
+
+
+class Keys(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.keys`."""
+
+    component: str
+    start: bytes
+    limit: int
+
+
+class Entries(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.entries`."""
+
+    component: str
+    kind: Listed
+    of: Address | None
+    after: Row | None
+    limit: int
+
+
+class ParseKey(msgspec.Struct, tag=True):
+    """Return the stored form of a key that a person has typed."""
+
+    component: str
+    text: bytes
+
+
+class Measure(msgspec.Struct, tag=True):
+    """Return the worker's recent traffic, and keep measuring it for a while."""
+
+
+class Write(msgspec.Struct, tag=True):
+    """Replace the value of a key, or an item of one of its maps. A ``value`` of None deletes it.
+
+    Deleting with a ``map`` and without an ``item`` clears the map. Without a ``schema``, a value keeps the one it has.
+    """
+
+    address: Address
+    value: bytes | None
+    schema: int | None = None
+    map: str | None = None
+    item: str | None = None
+
+
+class Settle(msgspec.Struct, tag=True):
+    """Retry or drop a message of a sender, whether it waits or was set aside. Returns whether it was still there."""
+
+    address: Address
+    name: bytes
+    action: Literal["retry", "drop"]
+
+
+Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Write | Settle

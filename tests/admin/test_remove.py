@@ -1,0 +1,79 @@
+"""`quorate app remove`."""
+
+import pytest
+
+import quorate
+import quorate.app as q
+from admin import bank
+from admin.bank import Account
+from admin.conftest import on_every_store
+from cli.running import until
+from quorate.app.admin.removal import Removal
+from quorate.app.sync import SyncRunning
+
+
+@pytest.fixture
+def stopped(url, store, shell):
+    with SyncRunning(bank.app.run(url, store=store)) as worker:
+        worker.call(Account.at("anna").credit(5, "rent"))
+        worker.call(Account.at("ben").credit(6))
+        worker.call(bank.app.trigger("interest"))
+        shell.run("state set bank Rate 7")
+
+
+def test_what_a_worker_declares_stays(worker, shell):
+    for target in ("", "Account", "--job interest"):
+        assert "workers declare it (w1)" in shell.run(f"remove bank {target} --yes", code=1).stderr
+
+
+@on_every_store
+def test_component_and_job_are_removed_while_the_next_version_runs(stopped, url, store, shell):
+    app = q.App("bank")
+    app.singleton(type("Rate", (bank.Setting,), {}))
+
+    @app.every(3600)
+    async def fees(): ...
+
+    with SyncRunning(app.run(url, store=store)):
+        shell.run("status bank", code=1)
+        declined = shell.run("remove bank Account", "--store", store, input="n\n", code=1)
+        assert "2 keys, 1 item, 1 reminder, 0 messages" in declined.stderr
+        assert shell.json("state get bank Account anna")["value"] == 5
+        for target in ("Account", "Card", "Teller", "--job interest"):
+            shell.run(f"remove bank {target}", "--store", store, input="y\n")
+        until(lambda: shell.run("status bank", code=None).exit_code == 0)
+        shell.run("state get bank jobs interest", code=1)
+        assert "no record" in shell.run("remove bank --job interest -y", "--store", store, code=2).stderr
+    with SyncRunning(bank.app.run(url, store=store)):
+        assert shell.json("state get bank Account anna", code=1)["maps"] == []
+        assert shell.json("reminders bank")["reminders"] == []
+        assert shell.json("state get bank Rate")["value"] == 7
+
+
+def test_last_job_takes_its_component_along(stopped, shell):
+    shell.run("remove bank --job interest --yes")
+    assert "jobs" not in shell.run("status bank", code=1).stdout
+
+
+@on_every_store
+def test_removed_app_leaves_nothing_and_can_start_anew(stopped, url, store, shell):
+    with quorate.connect(url) as client:
+        client.put(".quorate/app/bank2/secret", b"x")
+        if store != "cluster":
+            assert "--store" in shell.run("remove bank --yes", code=2).stderr
+        assert shell.json("remove bank --yes", "--store", store)["keys"] == 4
+        assert [row.key for row in client.range(prefix=".quorate/app/")] == [b".quorate/app/bank2/secret"]
+    with SyncRunning(bank.app.run(url, store=store)) as worker:
+        assert worker.call(Account.at("anna").credit(1)) == 1
+
+
+def test_interrupted_removal_keeps_workers_out_until_it_is_repeated(stopped, url, shell, monkeypatch):
+    async def fail(self):
+        raise quorate.NoQuorum("gone")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Removal, "_delete_rows", fail)
+        shell.run("remove bank Account --yes", code=1)
+    with pytest.raises(quorate.ConfigError, match="remove` has not finished"), SyncRunning(bank.app.run(url)):
+        pass
+    assert shell.json("remove bank Account --yes")["keys"] == 2

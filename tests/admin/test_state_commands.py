@@ -1,0 +1,210 @@
+"""`quorate app keys`, `state`, `reminders`, `messages` and `call`."""
+
+import json
+import math
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timezone
+
+import msgspec
+import pytest
+
+import quorate
+from admin import bank
+from admin.bank import Account, Card
+from admin.conftest import on_every_store
+from cli.running import PATIENCE, until
+from quorate.app import running
+from quorate.app.admin.values import from_json, to_json
+from quorate.app.hosting import agenda
+from quorate.app.sync import SyncRunning
+
+CALL = "call admin.bank:app"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [None, 1.0, 2**64 - 1, -math.inf, math.nan, "Zoë", b"\xff"],
+        {"$bytes": "only text"},
+        {(1, (2, b"")): {3: datetime(2026, 1, 2, 3, 4, 5, 6, timezone.utc)}},
+        [msgspec.msgpack.Ext(5, b"x")],
+        msgspec.Raw(b"\x81\x81\x01\x02\x03"),
+    ],
+)
+def test_values_survive_json(value):
+    data = msgspec.msgpack.encode(value)
+    assert from_json(json.loads(json.dumps(to_json(data), allow_nan=False))) == data
+
+
+@on_every_store
+def test_listings_are_paged(worker, shell):
+    names = ["a b", "a/b", "anna", "ben", "zoë\x1b"]
+    for name in names:
+        for note in "xyz":
+            worker.call(Account.at(name).credit(1, note))
+    pages = shell.pages("keys bank Account --limit 2", "keys")
+    assert [[row["key"] for row in page] for page in pages] == [names[:2], names[2:4], names[4:]]
+    assert list(map(len, shell.pages("keys bank Account --prefix a --limit 3", "keys"))) == [3]
+    assert "zoë\\x1b" in shell.run("keys bank Account").stdout
+    assert "--after" in shell.run("reminders bank --limit 1").stderr
+    reminders = [row for page in shell.pages("reminders bank --limit 4", "reminders") for row in page]
+    assert sorted((row["key"], row["name"]) for row in reminders) == [(name, n) for name in names for n in "xyz"]
+    assert list(map(len, shell.pages("reminders bank Account a/b --limit 2", "reminders"))) == [2, 1]
+    assert shell.pages("state get bank Account ben --map notes/2026 --limit 2", "items") == [{"x": 1, "y": 1}, {"z": 1}]
+
+
+@on_every_store
+def test_active_and_broken_keys_follow_changes(worker, shell):
+    anna = Account.at("anna")
+    worker.call(anna.credit(5))
+    shell.run("state delete bank Account anna")
+    assert "no stored value" in shell.run("state get bank Account anna", code=1).stderr
+    assert worker.call(anna.credit(1)) == 1
+    shell.run("state set bank Account anna", '"broken"')
+    with pytest.raises(quorate.CallFailed, match="could not be activated"):
+        worker.call(anna.balance())
+    assert shell.run("state get bank Account anna").stdout == '"broken"\n'
+    shell.run("state set bank Account anna -", input="\ufeff 70\r\n".encode())
+    assert worker.call(anna.credit(1)) == 71
+
+
+@on_every_store
+def test_items_are_set_and_deleted(worker, shell):
+    large = "x" * 400_000  # three of them exceed one answer of a worker
+    for item in ("a", "ab", "b"):
+        shell.run(f"state set bank Account anna --map a/b --item {item}", json.dumps(large))
+    assert shell.json("state get bank Account anna", code=1)["maps"] == ["a/b"]
+    assert shell.json("state get bank Account anna --map a/b")["items"] == dict.fromkeys(("a", "ab", "b"), large)
+    shell.run("state delete bank Account anna --map a/b --item a")
+    shell.run("state get bank Account anna --map a/b --item a", code=1)
+    assert shell.json("state get bank Account anna --map a/b --item ab")["value"] == large
+    shell.run("state delete bank Account anna --map a/b")
+    assert shell.json("state get bank Account anna --map a/b")["items"] == {}
+
+
+def test_change_follows_on_deactivate_and_keeps_the_schema(worker, shell):
+    id = uuid.uuid4()
+    assert worker.call(Card.at(id).limit()) == 0
+    shell.run(f"state set bank Card {str(id).upper()} 3 --schema 1")
+    shell.run(f'state set bank Card "{id}" 4')
+    assert worker.call(Card.at(id).limit()) == 400
+
+
+def test_change_waits_for_the_running_call(worker, shell):
+    bank.entered.clear()
+    bank.proceed.clear()
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
+        assert bank.entered.wait(PATIENCE)
+        read = pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).balance())
+        change = pool.submit(shell.run, "state set bank Account anna 50")
+        until(lambda: not bank.app.running.host.active["Account"])
+        bank.proceed.set()
+        call.result(), change.result()
+        assert read.result() == 50
+
+
+@pytest.mark.slow
+def test_change_that_gets_no_turn_never_happens(worker, shell):
+    bank.entered.clear()
+    bank.proceed.clear()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
+        assert bank.entered.wait(PATIENCE)
+        shell.run("state set bank Account anna 50 --timeout 1", code=1)
+        bank.proceed.set()
+    assert worker.call(Account.at("anna").balance()) == 1
+
+
+def test_changes_fail_no_concurrent_call(worker, shell):
+    def credit():
+        for _ in range(40):
+            worker.call(Account.at("anna", timeout=PATIENCE).credit(1))
+
+    with ThreadPoolExecutor() as pool:
+        callers = [pool.submit(credit) for _ in range(3)]
+        while not all(caller.done() for caller in callers):
+            shell.run("state set bank Account anna 1 --map other --item x")
+    assert [caller.exception() for caller in callers] == [None] * 3
+    assert shell.json("state get bank Account anna")["value"] == 120
+
+
+@on_every_store
+def test_state_is_read_without_a_worker(url, store, shell):
+    with SyncRunning(bank.app.run(url, store=store)) as worker:
+        worker.call(Account.at("anna").credit(5))
+    assert shell.json("state get bank Account anna", "--store", store)["value"] == 5
+    if store != "cluster":
+        assert "--store" in shell.run("keys bank Account", code=1).stderr
+        assert "start a worker" in shell.run("state delete bank Account anna --timeout 2", code=1).stderr
+
+
+def test_older_owner_is_named(url, shell, monkeypatch):
+    monkeypatch.setattr(running, "FORMAT", 1)
+    with SyncRunning(bank.app.run(url, name="old")):
+        assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
+
+
+@on_every_store
+def test_messages_set_aside_are_retried_once_or_dropped(impatient, worker, shell):
+    shell.run("state set bank Account ben", "--", "-1")
+    for cents in (1, 20, 300):
+        worker.call(Account.at("anna").pay("ben", cents))
+    until(lambda: [row["state"] for row in shell.json("messages bank")["messages"]] == ["set aside"] * 3)
+    [first, second], [third] = shell.pages("messages bank Account --limit 2", "messages")
+    assert (third["to"]["key"], third["arguments"]) == ("ben", [300, ""])
+    assert "ben is frozen" in shell.run("messages bank Account anna").stdout
+    shell.run("state set bank Account ben 0")
+    shell.run("messages bank", "--drop", second["id"])
+    shell.run("messages bank", "--retry", first["id"])
+    assert shell.json("messages bank --retry all")["messages"] == 1
+    until(lambda: not shell.json("messages bank")["messages"])
+    shell.run("messages bank", "--retry", first["id"], code=1)
+    assert worker.call(Account.at("ben").balance()) == 301
+
+
+@on_every_store
+def test_waiting_messages_are_dropped_or_retried_at_once(worker, shell, monkeypatch):
+    monkeypatch.setattr(agenda, "RETRY_SECONDS", 100)
+    monkeypatch.setattr(agenda, "RETRY_SECONDS_MAX", 100)
+    shell.run("state set bank Account ben", "--", "-1")
+    for cents in (1, 20, 300):
+        worker.call(Account.at("anna").pay("ben", cents))
+    until(lambda: shell.json("messages bank")["messages"][0]["failures"])
+    first, second, _ = shell.json("messages bank")["messages"]
+    shell.run("messages bank", "--drop", second["id"])
+    until(lambda: shell.json("messages bank")["messages"][0]["failures"] > first["failures"])
+    shell.run("state set bank Account ben 0")
+    shell.run("messages bank", "--retry", first["id"])
+    until(lambda: not shell.json("messages bank")["messages"])
+    assert worker.call(Account.at("ben").balance()) == 301
+
+
+def test_call_reaches_every_kind_of_component(worker, shell):
+    for _ in range(2):
+        assert shell.run(f"{CALL} Account anna credit 5 note=rent --idempotency-key r1").stdout == "5\n"
+    assert shell.run(f"{CALL} Account anna parts 2026-03-01").stdout == "2026\n3\n"
+    for subject in ("Rate", "Teller w1"):
+        shell.run(f"state set bank {subject} 7")
+        assert shell.json(f"{CALL} {subject} value") == {"result": 7}
+    shell.run("state set bank Account anna", "--", "-1")
+    assert "anna is frozen" in shell.run(f"{CALL} Account anna credit 5", code=1).stderr
+
+
+def test_mistakes_are_explained(worker, shell):
+    for command, advice in {
+        "keys shop Account": "expected one of bank",
+        "keys bank account": "expected one of Account",
+        "keys bank Account --after x": "invalid cursor",
+        "state get bank Account": "needs a key",
+        "state get bank Rate x": "omit the key",
+        "state get bank Card 7": "expected UUID",
+        "state set bank Account anna text": "double quotes",
+        "state set bank Account anna [1, 2]": "single quotes",
+        'state set bank Account anna {"$bytes":5}': "cannot be encoded",
+        "state delete bank Account anna --item x": "add --map",
+        f"{CALL} Account balance": "KEY or METHOD is missing",
+        f"{CALL} Account anna credit many": "cents: Expected `int`",
+    }.items():
+        assert advice in shell.run(command, code=2).stderr
