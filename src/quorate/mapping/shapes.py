@@ -1,4 +1,4 @@
-"""What the keys of a mapping become: a dictionary of plain values, or an object of a type that msgspec knows.
+"""What the keys of a mapping become: a dictionary of plain values, a type that msgspec knows, or a pydantic model.
 
 A shape decodes each value by itself, so that an error names its key, and then builds the whole from values. A key
 ``db/port`` is the field ``port`` of the field ``db``. Knows nothing of where the values come from.
@@ -12,12 +12,13 @@ import functools
 import re
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, Protocol, Union
 
 from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError, InvalidArgument
+from quorate.mapping import models
 from quorate.mapping.notation import advice, construct, rewritten
 from quorate.mapping.text import AMBIGUOUS, plain, text_of
 
@@ -64,17 +65,23 @@ def shape_of(type: Any) -> Shape:
             import msgspec
     except ImportError:
         raise ConfigError("mapping(type=...) needs msgspec: pip install msgspec") from None
+    from_plain = None
+    if typing.get_origin(type) is Annotated:  # app.settings() adds the codec of an app in this way
+        type, *_, codec = typing.get_args(type)
+        from_plain = getattr(codec, "from_plain", None)
     if _fields(type) is None and typing.get_origin(type) is not dict:
         raise InvalidArgument(
-            f"invalid type {type!r}: expected a msgspec.Struct, a dataclass, a TypedDict, or dict[str, ...]"
+            f"invalid type {type!r}: expected a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or "
+            "dict[str, ...]"
         )
-    return _Typed(type, msgspec)
+    return _Typed(type, msgspec, from_plain)
 
 
 class _Typed:
     """An object of one type, by msgspec."""
 
-    def __init__(self, type: Any, msgspec: Any) -> None:
+    def __init__(self, type: Any, msgspec: Any, from_plain: Callable[[Any, Any], Any] | None) -> None:
+        self._from_plain = from_plain
         self._type = type
         self._msgspec = msgspec
         self._places: dict[str, tuple[tuple[str, ...], Any]] = {}
@@ -90,12 +97,30 @@ class _Typed:
             return None
         text = text_of(value, prefix + key)
         try:
-            return self._convert(text, wanted)
+            return self._convert_field(text, wanted) if self._is_in_model(key) else self._convert(text, wanted)
         except (ValueError, OverflowError, RecursionError) as error:
             raise _refused(prefix + key, text, _advice(text, wanted, str(error))) from None
 
+    def _is_in_model(self, key: str) -> bool:
+        path = self._place(key)[0]
+        parents = [self._type, *(self._place("/".join(path[:depth]))[1] for depth in range(1, len(path)))]
+        return any(models.is_model(_bare(parent)) for parent in parents)
+
+    def _convert_field(self, text: str, wanted: Any) -> Any:
+        """Convert the field of a model as far as possible. Its validators may accept more than its annotation."""
+        with contextlib.suppress(ValueError, TypeError):
+            return self._convert(text, wanted)
+        with contextlib.suppress(ValueError):
+            return self._msgspec.json.decode(text) if text[:1] in ("[", "{") else text
+        return text
+
+    def _construct(self, kind: Any, value: Any) -> Any:
+        if models.is_pydantic(kind):
+            return models.validate(kind, value, by_alias=True)
+        return construct(kind, value if self._from_plain is None else self._from_plain(kind, value))
+
     def _convert(self, text: str, wanted: Any) -> Any:
-        convert = functools.partial(self._msgspec.convert, dec_hook=construct)
+        convert = functools.partial(self._msgspec.convert, dec_hook=self._construct)
         if wanted is Any:
             return plain(text)
         kinds = _kinds(wanted)
@@ -120,7 +145,9 @@ class _Typed:
     def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
         tree: dict[str, Any] = {}
         for key in sorted(values):
-            *parents, name = self._place(key)[0]
+            (*parents, name), wanted = self._place(key)
+            if wanted is _UNKNOWN and models.is_model(self._type):
+                continue
             at = tree
             for depth, parent in enumerate(parents, 1):
                 at = at.setdefault(parent, {})
@@ -129,7 +156,7 @@ class _Typed:
                     raise ConfigError(f"{whole} and {prefix}{key} are both set; delete one of them")
             at[name] = values[key]
         try:
-            return self._msgspec.convert(tree, self._type, strict=False, dec_hook=construct)
+            return self._msgspec.convert(tree, self._type, strict=False, dec_hook=self._construct)
         except ValueError as error:
             raise ConfigError(_located(prefix, str(error))) from None
 
@@ -172,6 +199,13 @@ def _fields(type: Any) -> dict[str, Any] | None:
         import msgspec
 
         return {field.encode_name: field.type for field in msgspec.structs.fields(type)}
+    if models.is_model(type):
+        return {
+            key: field.annotation
+            for name, field in type.model_fields.items()
+            for key in (name, *getattr(field.validation_alias, "choices", [field.validation_alias]))
+            if isinstance(key, str)
+        }
     if dataclasses.is_dataclass(type) or typing.is_typeddict(type):
         return typing.get_type_hints(type, include_extras=True)
     return None

@@ -1,0 +1,125 @@
+"""pydantic 2 models as plain values and back, for settings and for the codec of an app.
+
+pydantic is optional, so it is imported only for a class that needs it. A model becomes a dict by the names of its
+fields, like a dataclass: aliases belong to the program's own API, and may change without a migration.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections import deque
+from collections.abc import Iterator
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+from uuid import UUID
+
+from quorate.errors import ConfigError
+
+__all__ = ["dump", "is_model", "is_pydantic", "opaque_parts", "validate"]
+
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_ENCODABLE: Final = (date, time, timedelta, Decimal, UUID, Enum, bytearray)
+
+
+def is_pydantic(cls: Any) -> bool:
+    """Return whether a class is a model, or another type with a schema for pydantic, such as ``SecretStr``."""
+    return inspect.isclass(cls) and hasattr(cls, "__get_pydantic_core_schema__")
+
+
+def is_model(cls: Any) -> bool:
+    """Return whether a class derives from ``BaseModel``."""
+    main = sys.modules.get("pydantic.main")
+    return main is not None and is_pydantic(cls) and main.BaseModel in cls.__mro__
+
+
+@functools.lru_cache(maxsize=1024)
+def _adapter(annotation: Any) -> Any:
+    import pydantic
+
+    if "by_name" not in inspect.signature(pydantic.TypeAdapter.validate_python).parameters:
+        raise ConfigError(f"pydantic {pydantic.VERSION} is too old: pip install 'pydantic>=2.11'")
+    return pydantic.TypeAdapter(annotation)
+
+
+def dump(value: Any) -> Any:
+    """Return all data of a value in types that msgspec encodes, including secrets and excluded fields."""
+    return _complete(value, _adapter(value.__class__).dump_python(value, by_alias=False, round_trip=True))
+
+
+def _complete(value: Any, dumped: Any) -> Any:
+    """Walk a value beside its dump. pydantic dumps for display, so it hides some of what has to be stored."""
+    if type(dumped) in _SCALARS:
+        return dumped
+    if is_model(type(dumped)):
+        return dump(dumped)
+    if is_model(type(value)):
+        if value.__pydantic_root_model__:
+            return _complete(value.root, dumped)
+        if isinstance(dumped, dict):
+            return _complete_fields(value, dumped)
+    if isinstance(dumped, dict):
+        items = value if isinstance(value, dict) else {}
+        return {_complete(None, key): _complete(items.get(key), item) for key, item in dumped.items()}
+    if isinstance(dumped, (list, tuple, deque)):
+        is_parallel = isinstance(value, (list, tuple, deque)) and len(value) == len(dumped)
+        return tuple(map(_complete, value if is_parallel else dumped, dumped))
+    if isinstance(dumped, (set, frozenset)):
+        return frozenset(_complete(item, item) for item in dumped)
+    if hasattr(dumped, "get_secret_value"):
+        return _complete(None, dumped.get_secret_value())
+    if isinstance(dumped, _ENCODABLE):
+        return dumped
+    return _adapter(dumped.__class__).dump_python(dumped, mode="json")  # a path, a URL, an IP address
+
+
+def _complete_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
+    values = vars(model)
+    for name, field in model.__pydantic_fields__.items():
+        if field.default is None and values.get(name) is None and name not in model.model_fields_set:
+            dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
+        elif name in values and (field.exclude or getattr(field, "exclude_if", None)):
+            dumped.setdefault(name, values[name])
+    return {name: _complete(values.get(name), item) for name, item in dumped.items()}
+
+
+def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
+    """Build a value from plain data, and run its validators. Raises ValueError, whose text does not show the data.
+
+    Strict models are validated in lax mode, because plain data has no UUID, tuple or enum.
+    """
+    from pydantic import ValidationError
+
+    try:
+        return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
+    except ValidationError as error:
+        problems = [
+            f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}" for problem in error.errors()[:5]
+        ]
+        raise ValueError("; ".join(problems)) from None
+    except Exception as error:  # pydantic passes on most of what a validator raises
+        raise ValueError(f"a validator raised {type(error).__name__}: {error}") from error
+
+
+def opaque_parts(annotation: Any) -> Iterator[str]:
+    """Describe the parts of a model that pydantic cannot convert to plain data and back."""
+    schemas = [_adapter(annotation).core_schema]
+    while schemas:
+        schema = schemas.pop()
+        if schema["type"] == "is-instance":
+            yield schema["cls"].__name__
+        elif schema["type"] == "literal":
+            members = [value for value in schema["expected"] if isinstance(value, Enum)]
+            yield from (f"Literal[{member}]" for member in members if member != member.value)
+        elif schema["type"] in ("set", "frozenset") and schema.get("items_schema", {}).get("type") == "model":
+            yield "a set of models"
+        elif schema["type"] == "tagged-union":
+            schemas += schema["choices"].values()
+        elif schema["type"] == "model-fields":
+            schemas += schema["fields"].values()
+        elif schema["type"] in ("model", "model-field", "default", "nullable", "definitions", "list", "dict"):
+            schemas += [schema[part] for part in ("schema", "items_schema", "values_schema") if part in schema]
+            schemas += schema.get("definitions", ())
