@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from quorate.errors import InvalidArgument
 
@@ -15,9 +15,11 @@ __all__ = ["Alarm", "Clock", "Duration", "to_seconds"]
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a ``timedelta``."""
+FOREVER_SECONDS: Final = 1e9
+"""More than thirty years. Unlike infinity, it can be stored and subtracted."""
 
 
-def to_seconds(duration: Duration, name: str) -> float:
+def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) -> float:
     """Return the seconds of the argument ``name``. Raises InvalidArgument if it is not a duration.
 
     >>> to_seconds(timedelta(minutes=2), "after")
@@ -25,6 +27,8 @@ def to_seconds(duration: Duration, name: str) -> float:
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
+        if may_be_infinite and seconds == math.inf:
+            return FOREVER_SECONDS
         raise InvalidArgument(f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0")
     return float(seconds)
 

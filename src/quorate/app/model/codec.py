@@ -1,17 +1,43 @@
-"""The codec of an app: arguments, results, state and broadcasts as MessagePack."""
+"""The codec of an app: arguments, results, state and broadcasts as MessagePack.
+
+msgspec handles the types that it knows, so their bytes never depend on what an app declares. It asks this module about
+the others: classes with a converter from ``app.codec()``, and pydantic models.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import hashlib
-from typing import Any, Final, final
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, final, get_args, get_origin
 
 import msgspec
 
-__all__ = ["ENCODING_ERRORS", "Codec"]
+from quorate.errors import ConfigError
+from quorate.mapping import models
+
+__all__ = ["ENCODING_ERRORS", "Codec", "custom_classes"]
 
 ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 """What encoding raises. Decoding raises ``msgspec.DecodeError``."""
+
+_SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+class _Converter(NamedTuple):
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
+
+
+class _StandIn(type):
+    """Takes the place of an annotation that only pydantic can decode, such as a union of models."""
+
+    annotation: Any
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks the result of its hook
 
 
 @final
@@ -19,34 +45,190 @@ class Codec:
     """Encodes values, and decodes them into their annotated types."""
 
     def __init__(self) -> None:
-        self.encode: Final = msgspec.msgpack.Encoder().encode
-        self._encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
+        self._converters: dict[type, _Converter] = {}
+        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain).encode
+        self.encode_state: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
+        """Also validates models, because one that was changed in place might never be readable again."""
+        self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
+
+    def register(self, cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> None:
+        """Add the converter of a class and its subclasses. Raises ConfigError."""
+        if not (isinstance(cls, type) and callable(encode) and callable(decode)):
+            raise ConfigError(f"invalid codec for {cls!r}: expected a class and two functions")
+        if cls in self._converters or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
+            raise ConfigError(f"{cls.__name__} has an encoding already: remove this call of app.codec()")
+        self._converters[cls] = _Converter(encode, decode)
+
+    def check(self, annotation: Any) -> None:
+        """Raise TypeError if values of a type cannot be sent."""
+        for cls in custom_classes(self.adapt(annotation)):
+            if self._converter(cls) is not None:
+                continue
+            if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
+                raise TypeError(
+                    f"{cls.__name__} cannot be encoded: use a dataclass, a msgspec.Struct or a pydantic 2 model, or "
+                    f"declare app.codec({cls.__name__}, encode=..., decode=...)"
+                )
+            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _StandIn) else cls):
+                raise TypeError(
+                    f"{cls.__name__} contains {opaque}, which pydantic cannot encode: annotate the field with "
+                    "a PlainSerializer and a PlainValidator"
+                )
+
+    # Encoding
+
+    def _converter(self, cls: type) -> _Converter | None:
+        return next((self._converters[base] for base in getattr(cls, "__mro__", ()) if base in self._converters), None)
+
+    def _to_plain(self, value: Any) -> Any:
+        converter = self._converter(type(value))
+        if converter is None and not models.is_pydantic(type(value)):
+            raise TypeError(f"objects of type {type(value).__name__} have no encoding; see app.codec()")
+        with _as_value_error():
+            return models.dump(value) if converter is None else converter.encode(value)
+
+    def _to_valid_plain(self, value: Any) -> msgspec.Raw:
+        data = self.encode(value)
+        self.from_plain(type(value), msgspec.msgpack.decode(data))
+        return msgspec.Raw(data)
+
+    # Decoding
+
+    def adapt(self, annotation: Any) -> Any:
+        """Return an annotation as msgspec has to see it."""
+        named = [cls for cls in _named_classes(annotation) if models.is_pydantic(cls)]
+        if not named:
+            return annotation
+        with contextlib.suppress(TypeError):  # msgspec refuses a union of classes that it does not know
+            unknown = [cls for cls in custom_classes(annotation) if cls in named and not self._converter(cls)]
+            if all(map(models.is_model, unknown)):
+                return annotation
+        return _StandIn(str(annotation), (), {"annotation": annotation})
+
+    def from_plain(self, annotation: Any, data: Any) -> Any:
+        """Build a value of a type that msgspec does not know. msgspec refuses a result of another type."""
+        cls = get_origin(annotation) or annotation
+        with _as_value_error():
+            if isinstance(cls, _StandIn):
+                return models.validate(cls.annotation, data)
+            if (converter := self._converter(cls)) is not None:
+                return data if isinstance(data, cls) else converter.decode(data)
+            return models.validate(annotation, data) if models.is_pydantic(cls) else data
 
     def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
         """Return a decoder for a type."""
-        return msgspec.msgpack.Decoder(type)
+        return msgspec.msgpack.Decoder(self.adapt(type), dec_hook=self.from_plain)
 
     def decode(self, data: msgspec.Raw | bytes, type: Any = Any) -> Any:
         """Decode one value."""
-        return msgspec.msgpack.decode(data, type=type)
+        try:
+            decoder = self._cached_decoder(type)
+        except TypeError:  # Annotated with something that has no hash
+            decoder = self.decoder(type)
+        return decoder.decode(data)
 
     def convert(self, value: Any, type: Any) -> Any:
         """Convert plain lists, dicts and numbers into a type."""
-        return msgspec.convert(value, type)
+        return msgspec.convert(value, self.adapt(type), dec_hook=self.from_plain)
+
+    # Comparing
 
     def digest(self, value: Any) -> bytes:
         """Return a short digest that is the same in every process, although the order of a set is not."""
-        return hashlib.blake2b(self._canonical(value), digest_size=8).digest()
+        return hashlib.blake2b(self.encode(self._canonical(value)), digest_size=8).digest()
 
-    def _canonical(self, value: Any) -> bytes:
-        try:
-            return self._encode_sorted(value)
-        except TypeError:  # it contains a set or a dict that msgspec cannot sort
-            pass
+    def _canonical(self, value: Any) -> Any:
+        """Sort sets and dicts by their bytes. msgspec would sort with ``<``, which does not order all values."""
+        if type(value) in _SCALARS:
+            return value
+        if isinstance(value, (list, tuple)):
+            return [self._canonical(item) for item in value]
         if isinstance(value, (dict, set, frozenset)):
-            return self.encode(sorted(map(self._canonical, value.items() if isinstance(value, dict) else value)))
-        if isinstance(value, msgspec.Struct):
-            value = msgspec.structs.astuple(value)
-        elif dataclasses.is_dataclass(value):
-            value = [getattr(value, field.name) for field in dataclasses.fields(value)]
-        return self.encode(list(map(self._canonical, value)) if isinstance(value, (list, tuple)) else value)
+            items = value.items() if isinstance(value, dict) else value
+            return sorted(self.encode(self._canonical(item)) for item in items)
+        if (fields := _fields_of(value)) is not None:
+            return self._canonical(fields)
+        if self._converter(type(value)) or models.is_pydantic(type(value)):
+            plain = self._to_plain(value)
+            return value if plain is value else self._canonical(plain)
+        return value
+
+    def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
+        """Return the fields of a stored value that are lost if it is read as ``type`` and replaced by ``new``."""
+        try:
+            kept = self.encode(self.decode(stored, type))
+        except (msgspec.DecodeError, *ENCODING_ERRORS):
+            return []
+        if kept == bytes(stored):
+            return []
+        with contextlib.suppress(msgspec.DecodeError, TypeError):  # keys of a dict may need their type
+            old = self.decode(stored)
+            return sorted(set(_missing(old, self.decode(kept))) & set(_missing(old, self.decode(new))))
+        return []
+
+
+def custom_classes(annotation: Any) -> Iterator[type]:
+    """Yield the classes in an annotation, at any depth, that msgspec cannot decode by itself."""
+    nodes: list[Any] = [root := msgspec.inspect.type_info(annotation)]
+    seen = {id(root)}  # types may be recursive
+    while nodes:
+        node = nodes.pop()
+        if isinstance(node, msgspec.inspect.CustomType):
+            cls = get_origin(node.cls) or node.cls
+            if isinstance(cls, type) and not _accepts_plain_data(cls):
+                yield cls
+        elif isinstance(node, (tuple, msgspec.inspect.Type, msgspec.inspect.Field)):
+            parts = node if isinstance(node, tuple) else msgspec.structs.astuple(node)
+            nodes += [part for part in parts if id(part) not in seen]
+            seen.update(map(id, parts))
+
+
+def _accepts_plain_data(cls: type) -> bool:
+    """``object`` and ``Iterable`` do, for example."""
+    try:
+        return any(issubclass(plain, cls) for plain in (*_SCALARS, list, dict))
+    except TypeError:  # a Protocol
+        return False
+
+
+def _named_classes(annotation: Any) -> Iterator[Any]:
+    yield get_origin(annotation) or annotation
+    for argument in get_args(annotation):
+        yield from _named_classes(argument)
+
+
+def _fields_of(value: Any) -> dict[Any, Any] | None:
+    """Return the fields of a struct, a dataclass or an attrs class."""
+    tag = {}
+    if isinstance(value, msgspec.Struct):
+        names, config = list(value.__struct_fields__), value.__struct_config__
+        tag = {config.tag_field: config.tag} if config.tag_field else {}
+    elif dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value)]
+    elif hasattr(value, "__attrs_attrs__"):
+        names = [field.name for field in value.__attrs_attrs__]
+    else:
+        return None
+    return tag | {name: item for name in names if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET}
+
+
+def _missing(old: Any, new: Any) -> Iterator[str]:
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name, item in old.items():
+            yield from _missing(item, new[name]) if name in new else [str(name)]
+    elif isinstance(old, list) and isinstance(new, list):
+        if len(old) > len(new):  # a struct with array_like=True
+            yield f"number {len(new) + 1}"
+        for pair in zip(old, new, strict=False):
+            yield from _missing(*pair)
+
+
+@contextlib.contextmanager
+def _as_value_error() -> Iterator[None]:
+    """A converter or a validator may raise anything, and msgspec adds the position only to these two errors."""
+    try:
+        yield
+    except (TypeError, ValueError):
+        raise
+    except Exception as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error

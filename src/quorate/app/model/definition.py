@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 import msgspec
 
 from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.codec import custom_classes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
@@ -63,7 +64,7 @@ class Definition:
         self.cls: Final = cls
         self.name: Final = name or cls.__name__
         self.declaration: Final = declaration
-        self.passivate: Final = to_seconds(passivate, "passivate")
+        self.passivate: Final = to_seconds(passivate, "passivate", may_be_infinite=True)
         self.state: Final = state
         self.max_active: Final = max_active
         self.where: Final = where
@@ -82,10 +83,10 @@ class Definition:
         self._methods: dict[str, Method] | None = None
         self._warnings: set[str] = set()
 
-    def warn_once(self, text: str) -> None:
-        """Log a mistake in the component's code, the first time that it occurs."""
-        if text not in self._warnings:
-            self._warnings.add(text)
+    def warn_once(self, text: str, *, about: str = "") -> None:
+        """Log a mistake in the component's code, the first time that this text or this subject occurs."""
+        if (about or text) not in self._warnings:
+            self._warnings.add(about or text)
             _log.warning("%s: %s", self.name, text)
 
     @property
@@ -105,6 +106,16 @@ class Definition:
                     )
             self._methods = methods
         return self._methods
+
+    def check_types(self) -> None:
+        """Raise ConfigError if the keys, or the values of a method, cannot be encoded."""
+        for cls in custom_classes(self.key_type):
+            raise ConfigError(
+                f"{self.name} cannot have keys of type {cls.__name__}, because the bytes of a key must never change: "
+                "use str, int, bytes, UUID or a tuple of them"
+            )
+        for method in self.methods.values():
+            method.check_types()
 
     def offer(self) -> Offer:
         """Return what a worker announces about this component."""
@@ -165,7 +176,9 @@ class Definition:
             runtime = context.runtime
         else:
             runtime = self.app.runtime()
-        return runtime.reference(self, data, slot, to_seconds(timeout, "timeout"), idempotency_key)
+        return runtime.reference(
+            self, data, slot, to_seconds(timeout, "timeout", may_be_infinite=True), idempotency_key
+        )
 
 
 def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:

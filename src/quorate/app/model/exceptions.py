@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import signal
 import threading
@@ -56,7 +57,8 @@ class Exceptions:
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
-        slots = [name for cls in type(error).__mro__ for name in vars(cls).get("__slots__", ())]
+        members = [member for cls in type(error).__mro__ for member in vars(cls).values()]
+        slots = [member.__name__ for member in members if _is_slot(member, error)]
         attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
         try:
             return self._codec.encode((names, error.args, attributes))
@@ -69,20 +71,31 @@ class Exceptions:
         if not failure._declared:
             return None
         names, args, attributes = self._codec.decode(
-            failure._declared, tuple[list[str], tuple[Any, ...], dict[str, msgspec.Raw]]
+            failure._declared, tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]
         )
         cls = next((self._classes[name] for name in names if name in self._classes), None)
         if cls is None:
             return None
         error, types = cls.__new__(cls), _attribute_types(cls)
-        object.__setattr__(error, "args", args)
+        values: dict[bytes, Any] = {}
         for name, data in attributes.items():
             try:
                 value = self._codec.decode(data, types.get(name, Any))
             except (msgspec.DecodeError, TypeError):  # the attribute differs from the parameter of that name
                 value = self._codec.decode(data)
             object.__setattr__(error, name, value)
+            values[bytes(data)] = value
+        # An argument that became an attribute gets its type too, so that str(error) stays the same.
+        arguments = [values[data] if data in values else self._codec.decode(data) for data in map(bytes, args)]
+        object.__setattr__(error, "args", tuple(arguments))
         return error
+
+
+def _is_slot(member: Any, error: BaseException) -> bool:
+    """Return whether a member of a class is one of its ``__slots__``, or a built-in one in use, such as ``errno``."""
+    if not inspect.ismemberdescriptor(member) or member.__name__.startswith("__"):
+        return False
+    return member.__objclass__.__module__ != "builtins" or getattr(error, member.__name__, None) is not None
 
 
 def _attribute_types(cls: type[Exception]) -> dict[str, Any]:

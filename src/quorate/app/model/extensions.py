@@ -11,8 +11,9 @@ import msgspec
 from quorate.app.model.codec import Codec
 from quorate.app.model.exceptions import Exceptions
 from quorate.app.model.headers import current_headers
+from quorate.errors import CallFailed, Indeterminate
 
-__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Proceed"]
+__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Proceed", "outcome_of"]
 
 
 class CallInfo(msgspec.Struct, frozen=True):
@@ -32,6 +33,15 @@ Proceed: TypeAlias = Callable[[], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
 Finish: TypeAlias = Callable[[BaseException | None], None]
 """Called once when something has ended, with its error. It may run in another context than the beginning."""
+
+
+def outcome_of(error: BaseException | None) -> str:
+    """Return how an invocation or a commit has ended: "ok", "declared", "error", "interrupted" or "refused"."""
+    if error is None:
+        return "ok"
+    if isinstance(error, CallFailed):
+        return "declared" if error._declared else "error"
+    return "interrupted" if isinstance(error, Indeterminate) else "refused"
 
 
 class Observer:
@@ -64,6 +74,10 @@ class Extensions:
         self.exceptions: Final = Exceptions(self.codec)
         self.middleware: Final[list[Middleware]] = []
         self.observers: Final[list[Observer]] = []
+
+    def add_observer(self, observer: Observer) -> None:
+        """Add an observer, or replace the one of the same class."""
+        self.observers[:] = [*(other for other in self.observers if type(other) is not type(observer)), observer]
 
     def around(self, call: CallInfo, proceed: Proceed) -> Awaitable[Any]:
         """Run user code inside all middleware. The first one that was declared is the outermost."""

@@ -6,12 +6,14 @@ import asyncio
 import contextvars
 import inspect
 from collections.abc import Callable, Coroutine
+from datetime import datetime, timezone
 from typing import Any, TypeVar
 
+from quorate.app.model.clock import Clock
 from quorate.app.model.context import current
 from quorate.errors import ConfigError
 
-__all__ = ["call_function", "resolve", "wait"]
+__all__ = ["call_function", "now", "resolve", "wait"]
 
 T = TypeVar("T")
 
@@ -50,6 +52,12 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     if is_cancelled:
         raise asyncio.CancelledError
     return future.result()
+
+
+def now() -> datetime:
+    """Return the current time in UTC. In a component or a job it follows the app's clock, which a test can advance."""
+    context = current.get()
+    return datetime.fromtimestamp((Clock() if context is None else context.runtime.clock).now(), timezone.utc)
 
 
 def wait(call: Coroutine[Any, Any, T], /) -> T:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine
 from types import SimpleNamespace
@@ -46,6 +47,8 @@ ARGUMENTS_BYTES_MAX: Final = VALUE_BYTES_MAX + 32_768
 CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
+
+_log = logging.getLogger("quorate.app")
 
 
 class Mark(NamedTuple):
@@ -197,23 +200,39 @@ class Method:
         self._keywords: Final = [
             parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY
         ]
+        self._types: dict[str, Any] = {}
         try:
             hints = self._types = _type_hints(function, [*self._names, "return"])
+            result = hints.get("return", Any)
+            result = self._result_type = (get_args(result) or (Any,))[0] if self.is_stream else result
             fields: list[Any] = [
-                self._field(parameter, hints.get(parameter.name, Any)) for parameter in self._parameters
+                self._field(parameter, codec.adapt(hints.get(parameter.name, Any))) for parameter in self._parameters
             ]
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=False)
-            result = hints.get("return", Any)
-            if self.kind == "stream":
-                result = (get_args(result) or (Any,))[0]
             self._arguments: Final = codec.decoder(arguments)
             self._all_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             self._result: Final = codec.decoder(result)
         except (NameError, TypeError) as error:
+            if isinstance(error, TypeError) and self._types:
+                self.check_types()  # names the parameter
             raise ConfigError(
                 f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
                 "define them at the top level of a module"
             ) from error
+
+    def check_types(self) -> None:
+        """Raise ConfigError for a parameter or a result that cannot be encoded. All codecs must be declared by now."""
+        checks = [
+            (f"the parameter {parameter.name!r}", self._types.get(parameter.name, Any), parameter.default is None)
+            for parameter in self._parameters
+        ]
+        for part, annotation, can_be_omitted in (*checks, ("the result", self._result_type, self.is_cast)):
+            try:
+                self._codec.check(annotation)
+            except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
+                if not can_be_omitted:
+                    raise ConfigError(f"{self.shown}, {part}: {error}") from None
+                _log.warning("%s, %s: %s", self.shown, part, error)
 
     def _field(self, parameter: inspect.Parameter, type: Any) -> tuple[Any, ...]:
         if parameter.default is parameter.empty:

@@ -44,7 +44,18 @@ class StateView(State):
     """The ``self.state`` of one instance. ``on_stale`` is called when the instance has to be replaced."""
 
     __slots__ = (
-        "_changes", "_ended", "_failures", "_memory", "_on_stale", "_owner", "definition", "key", "pending", "refusal",
+        "_changes",
+        "_ended",
+        "_failures",
+        "_memory",
+        "_on_stale",
+        "_owner",
+        "_read_as",
+        "_read_item",
+        "definition",
+        "key",
+        "pending",
+        "refusal",
         "reminding",
     )  # fmt: skip
 
@@ -62,6 +73,10 @@ class StateView(State):
         self._owner: Context | None = None
         self._changes: Changes | None = None
         self._failures = 0
+        self._read_as: Any = None
+        """The type as which the value was read; False once this instance has replaced it."""
+        self._read_item: tuple[tuple[str, str], bytes] | None = None
+        """The map, the key and the bytes of the item that was read last."""
         self._ended: asyncio.Event | None = None
 
     # The value
@@ -80,6 +95,8 @@ class StateView(State):
         try:
             if schema == cls.schema:
                 result: T = codec.decode(value[0], type)
+                if self._read_as is not False:
+                    self._read_as = type
             else:
                 result = codec.convert(cls.upgrade(schema, codec.decode(value[0])), type)
         except msgspec.DecodeError as error:
@@ -102,7 +119,21 @@ class StateView(State):
 
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
-        await self._write_value((msgspec.Raw(self.encode(value)),))
+        data = self.encode(value)
+        read_as, self._read_as = self._read_as, False
+        if read_as and self.key.is_loaded and self.head().value:
+            self.warn_of_dropped_fields(self.head().value[0], read_as, data)
+        await self._write_value((msgspec.Raw(data),))
+
+    def warn_of_dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: bytes) -> None:
+        """Log if a write erases what another version of the program has stored."""
+        if fields := self.definition.extensions.codec.dropped_fields(stored, type, new):
+            name = getattr(type, "__name__", type)
+            self.definition.warn_once(
+                f"a write drops stored fields that {name} does not have: {', '.join(fields[:10])}. If another version "
+                "of the program needs them, stop this worker; raise `schema` whenever stored fields change",
+                about=f"fields of {name}",
+            )
 
     async def delete(self) -> None:
         """See :class:`State`."""
@@ -129,7 +160,7 @@ class StateView(State):
     def encode(self, value: Any) -> bytes:
         """Encode a value to be stored. Raises InvalidArgument."""
         try:
-            return self.definition.extensions.codec.encode(value)
+            return self.definition.extensions.codec.encode_state(value)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"the new state of {self.key.shown} cannot be encoded: {error}") from None
 
@@ -326,10 +357,16 @@ class _Map(StateMap[T]):
         name, changes = self._entry_name(view.head(), key), view.transaction()
         entry = None if changes is None else changes.entries.get(("item", name))
         entry = entry or await view.key.get("item", name, pending=view.sees_pending())
-        return default if entry is None or entry.value is None else self._decode(key, entry.value)
+        if entry is None or entry.value is None:
+            return default
+        view._read_item = (self._name, key), entry.value
+        return self._decode(key, entry.value)
 
     async def put(self, key: str, value: T) -> None:
-        await self._write(key, self._view.encode(value))
+        view, data = self._view, self._view.encode(value)
+        if view._read_item is not None and view._read_item[0] == (self._name, key):
+            view.warn_of_dropped_fields(view._read_item[1], self._type, data)
+        await self._write(key, data)
 
     async def delete(self, key: str) -> None:
         await self._write(key, None)
