@@ -17,6 +17,7 @@
 The package is plain Python on the public asyncio client. Each layer uses only those below it::
 
     application, running, sync     put the parts together
+    metrics, tracing, checkup      observe a worker
     admin/       what the command line asks and does
     jobs/        schedules and their component
     hosting/     owned slots, activations, the life of a call (start with turns.py), reminders, the outbox
@@ -38,7 +39,8 @@ from quorate.app.application import App
 from quorate.app.jobs.job import Run
 from quorate.app.model.component import Component
 from quorate.app.model.extensions import CallInfo, Proceed
-from quorate.app.model.functions import wait
+from quorate.app.model.feed import Feed
+from quorate.app.model.functions import now, wait
 from quorate.app.model.headers import headers
 from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.running import Running
@@ -48,6 +50,7 @@ __all__ = [
     "App",
     "CallInfo",
     "Component",
+    "Feed",
     "Proceed",
     "Run",
     "Running",
@@ -55,6 +58,7 @@ __all__ = [
     "call",
     "cast",
     "headers",
+    "now",
     "read",
     "stream",
     "wait",

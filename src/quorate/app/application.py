@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import re
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import Any, Literal, ParamSpec, TypeVar, final, overload
+from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
 from quorate.app.jobs.record import Missed, Overlap, Policy, Record, create_policy
 from quorate.app.jobs.schedule import Cron, Every, Schedule
+from quorate.app.metrics import CallStatistics, collector_of
 from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
@@ -36,6 +38,7 @@ from quorate.ring import Member
 __all__ = ["App"]
 
 P = ParamSpec("P")
+T = TypeVar("T")
 C = TypeVar("C", bound=type[Component[Any]])
 E = TypeVar("E", bound=type[Exception])
 M = TypeVar("M", bound=Middleware)
@@ -78,6 +81,7 @@ class App:
         self.jobs: dict[str, Job] = {}
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
+        self._statistics = CallStatistics()
         self._declarer = Declarer(name, self.extensions, lambda: self.running.runtime)
         self._running: list[Running] = []
 
@@ -173,6 +177,17 @@ class App:
         self.extensions.exceptions.declare(cls)
         return cls
 
+    def codec(self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
+        """Declare how a class becomes plain data and back: ``app.codec(Fraction, encode=str, decode=Fraction)``.
+
+        Raises ConfigError if the class has an encoding already.
+        """
+        self.extensions.codec.register(type, encode, decode)
+
+    def settings(self, type: type[T]) -> type[T]:
+        """Return a type whose fields may use the codecs of this app: ``client.mapping(type=app.settings(Limits))``."""
+        return Annotated[type, self.extensions.codec]  # type: ignore[return-value]
+
     def lifespan(self, function: F, /) -> F:
         """Declare a generator that opens the resources of each worker, yields them, and closes them afterwards.
 
@@ -187,6 +202,10 @@ class App:
 
         It returns ``await proceed()``, or raises to refuse the call. The first middleware is the outermost.
         """
+        try:
+            inspect.signature(function).bind(None, None)
+        except TypeError:
+            raise ConfigError(f"invalid middleware {function!r}: expected `async def name(call, proceed)`") from None
         self.extensions.middleware.append(function)
         return function
 
@@ -275,6 +294,32 @@ class App:
             raise InvalidArgument(f"unknown job {job!r}: the app {self.name} has {', '.join(self.jobs) or 'none'}")
         return JobControl(self.name, self.running.caller, self.running.watcher.table)
 
+    # Observing
+
+    def enable_tracing(self, tracer_provider: Any = None) -> None:
+        """Record OpenTelemetry spans, and pass traces on with calls and messages. The default is the global provider.
+
+        Callers and workers both need it. Raises ConfigError without opentelemetry-api.
+        """
+        try:
+            from quorate.app.tracing import Tracing
+        except ImportError as error:
+            raise ConfigError("tracing needs OpenTelemetry: pip install opentelemetry-api") from error
+        self.extensions.add_observer(Tracing(tracer_provider))
+
+    def enable_metrics(self, registry: Any = None) -> None:
+        """Add the metrics of this process's workers to a Prometheus registry, by default the global one.
+
+        Raises ConfigError without prometheus-client.
+        """
+        apps = collector_of(registry).apps
+        apps[self.name] = self.statistics(), lambda: [running.host for running in self._running if running.host]
+
+    def statistics(self) -> CallStatistics:
+        """Return the numbers behind the metrics. They are counted from the first call of this method."""
+        self.extensions.add_observer(self._statistics)
+        return self._statistics
+
     # Running
 
     def run(
@@ -326,7 +371,7 @@ class App:
 
         ``with app.connect_sync(url) as running: running.call(Cart.at("anna").add(item))``
         """
-        return SyncRunning(self.connect(target))
+        return SyncRunning(functools.partial(self.connect, target))
 
     async def broadcast(self, topic: str, value: object) -> int:
         """Send a value to every worker that subscribes to the topic. Returns how many received it. See :meth:`on`."""
@@ -349,6 +394,8 @@ class App:
             )
         running = self._running[-1] if len(self._running) == 1 else self._nearest()
         if running.process != os.getpid():
+            if running.reconnect is not None:
+                return running.reconnect()
             raise ConfigError(f"the app {self.name} runs in the parent of this process: connect again after the fork")
         return running
 

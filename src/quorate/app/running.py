@@ -8,7 +8,7 @@ import functools
 import os
 import signal
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final, Protocol, final
@@ -20,6 +20,7 @@ from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
+from quorate.app.checkup import watch_declarations, watch_health
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.maintenance import Maintenance
@@ -96,6 +97,9 @@ class Running:
         self.clock = Clock()
         self.lifespans = app.lifespans
         """A test may replace the clock and the lifespans before it enters."""
+        self.reconnect: Callable[[], Running] | None = None
+        """Returns the replacement of this object in the child of a fork."""
+        self._is_entered = False
         self._store = store
         self._target = target
         self._worker = worker
@@ -150,10 +154,13 @@ class Running:
             stack.callback(self._step_back)
             self.app._running.remove(self)
             self._stack = stack.pop_all()
+            self._is_entered = True
         return self
 
     def _step_back(self) -> None:
-        self.app._running[:] = [self, *(running for running in self.app._running if running is not self)]
+        self._is_entered = False
+        self.app._running.remove(self)
+        self.app._running.insert(0, self)
 
     async def _connect(self, stack: contextlib.AsyncExitStack) -> aio.Client:
         if isinstance(self._target, aio.Client):
@@ -200,9 +207,12 @@ class Running:
             stack.callback(self.scheduler.close)
             self.resources.add({Scheduler: self.scheduler})
         for definition in definitions.values():
+            definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
         stack.callback(Maintenance(host, definitions, self.store).close)
-        topics = Topics(self.runtime, self.app.subscriptions, self.resources)
+        for subscription in self.app.subscriptions:
+            subscription.method.check_types()
+        self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
         loop = asyncio.get_running_loop()
         listen, advertise = self._listen, self._advertise
@@ -239,6 +249,7 @@ class Running:
         tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
         background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
+        background += [watch_health(host), watch_declarations(self.app.name, table, definitions)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
 
@@ -251,6 +262,11 @@ class Running:
     def name(self) -> str:
         """The name of this worker; empty if this process is not a worker."""
         return "" if self.membership is None else self.membership.worker.name
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the app has started here and is not stopping, and the session of its worker is alive."""
+        return self._is_entered and (self.host is None or self.host.is_alive())
 
     # Resources
 

@@ -1,13 +1,19 @@
-"""Access to an app for programs without an event loop: a thread runs the loop, and executes their calls."""
+"""Access to an app for programs without an event loop: a thread runs the loop, and executes their calls.
+
+The child of a fork has neither that thread nor connections of its own, so it connects again when it first uses the app.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import os
 import threading
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from types import TracebackType
-from typing import Any, TypeVar, final
+from typing import Any, Final, TypeVar, final
 
+from quorate.app.calling.reference import Reference
 from quorate.app.running import Running
 from quorate.errors import ConfigError
 
@@ -15,23 +21,89 @@ __all__ = ["SyncRunning"]
 
 T = TypeVar("T")
 
+_inherited: Final[list[_Connection]] = []
+"""Never freed: their finalizers would remove sockets from the selector that this process shares with its parent."""
+
 
 @final
 class SyncRunning:
-    """The result of ``app.connect_sync(url)``; a context manager. :meth:`call` may be used from any thread."""
+    """The result of ``app.connect_sync(url)``; a context manager. It works in any thread, and after a fork."""
 
-    def __init__(self, running: Running) -> None:
-        self._running = running
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+    def __init__(self, connect: Callable[[], Running]) -> None:
+        self._connect = connect
+        self._connection: _Connection | None = None
+        self._locks: dict[int, threading.Lock] = {}
+        """By process, because another thread may hold the lock during a fork."""
+
+    def open(self) -> SyncRunning:
+        """Connect without a ``with`` block, as a module does: ``running = app.connect_sync().open()``."""
+        with self._lock():
+            if self._connection is None or self._connection.running.process != os.getpid():
+                running = self._connect()
+                connection = _Connection(running)
+                calls = _AcrossForks(running, self._reconnect)
+                running.runtime = dataclasses.replace(running.runtime, reference=calls.reference)
+                running.reconnect = self._reconnect
+                previous, self._connection = self._connection, connection
+                if previous is not None:
+                    previous.close()
+        return self
 
     def call(self, call: Coroutine[Any, Any, T]) -> T:
         """Execute a call of a component and return its result: ``running.call(Cart.at("anna").add(item))``."""
-        if self._loop is None:
+        try:
+            connection = self._current()
+        except BaseException:
             call.close()
+            raise
+        return connection.run(call)
+
+    def close(self) -> None:
+        """Disconnect this process. A second call does nothing."""
+        with self._lock():
+            connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _lock(self) -> threading.Lock:
+        return self._locks.setdefault(os.getpid(), threading.Lock())
+
+    def _current(self) -> _Connection:
+        connection = self._connection
+        if connection is None:
             raise ConfigError(
                 "the app is not connected: call components inside `with app.connect_sync(...) as running`"
             )
+        return connection if connection.running.process == os.getpid() else self.open()._current()
+
+    def _reconnect(self) -> Running:
+        return self._current().running
+
+    def __enter__(self) -> SyncRunning:
+        return self.open()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+@final
+class _Connection:
+    """A running app with the thread of its event loop."""
+
+    def __init__(self, running: Running) -> None:
+        self.running = running
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="quorate.app", daemon=True)
+        self._thread.start()
+        try:
+            self.run(running.__aenter__())
+        except BaseException:
+            self._stop()
+            raise
+
+    def run(self, call: Coroutine[Any, Any, T]) -> T:
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
             return future.result()
@@ -39,29 +111,40 @@ class SyncRunning:
             future.cancel()
             raise
 
-    def __enter__(self) -> SyncRunning:
-        loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=loop.run_forever, name="quorate.app", daemon=True)
-        self._thread.start()
-        self._loop = loop
+    def close(self) -> None:
+        if self.running.process != os.getpid():
+            _inherited.append(self)
+            self.running.app._running.remove(self.running)
+            return
         try:
-            self.call(self._running.__aenter__())
-        except BaseException:
-            self._end()
-            raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        try:
-            self.call(self._running.__aexit__(None, None, None))
+            self.run(self.running.__aexit__(None, None, None))
         finally:
-            self._end()
+            self._stop()
 
-    def _end(self) -> None:
-        loop, self._loop = self._loop, None
-        if loop is not None and self._thread is not None:
-            loop.call_soon_threadsafe(loop.stop)
-            self._thread.join()
-            loop.close()
+    def _stop(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+
+@final
+class _AcrossForks:
+    """Makes references that stay usable after a fork, such as ``COUNTER = Counter.at()`` in a preloaded module."""
+
+    def __init__(self, running: Running, reconnect: Callable[[], Running]) -> None:
+        self._running = running
+        self._reconnect = reconnect
+
+    def reference(self, *arguments: Any) -> Reference:
+        reference = self._running.caller.reference(*arguments)
+        reference.caller = self
+        return reference
+
+    def _here(self) -> Running:
+        return self._running if self._running.process == os.getpid() else self._reconnect()
+
+    async def call(self, *arguments: Any, **named: Any) -> Any:
+        return await self._here().caller.call(*arguments, **named)
+
+    def stream(self, *arguments: Any, **named: Any) -> AsyncIterator[Any]:
+        return self._here().caller.stream(*arguments, **named)

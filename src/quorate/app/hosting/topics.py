@@ -37,6 +37,12 @@ class Topics:
         self._queues: dict[Subscription, asyncio.Queue[Publish]] = {
             subscription: asyncio.Queue(QUEUE_MAX) for subscription in subscriptions
         }
+        self._unhandled = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no message waits or is being handled."""
+        return not self._unhandled
 
     def receive(self, message: Publish) -> None:
         """Queue a message for all matching subscriptions. Raises Overloaded, or InvalidArgument if the value has a
@@ -49,6 +55,7 @@ class Topics:
                 subscription.method.decode_arguments(message.value)
         for queue in wanted:
             queue.put_nowait(message)
+        self._unhandled += len(wanted)
 
     async def handle(self) -> None:
         """Call the functions for the queued messages. Never returns."""
@@ -61,6 +68,7 @@ class Topics:
             call = CallInfo("broadcast", "", message.topic, method.name, message.headers or {})
             function = functools.partial(_call, method, message, self._resources[method])
             await run_standalone(self._runtime, call, f"{method.shown} for {message.topic!r}", function, HANDLE_SECONDS)
+            self._unhandled -= 1
 
 
 async def _call(method: Method, message: Publish, resources: dict[str, object]) -> None:
