@@ -47,6 +47,15 @@ __all__ = ["run"]
     "--store", metavar="URL",
     help="Where state lives: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
 )  # fmt: skip
+@click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
+@click.option(
+    "--log-level", type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False), default="info",
+    show_default=True, help="Lowest level to log, also for the loggers of your program.",
+)  # fmt: skip
+@click.option(
+    "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), default="text", show_default=True,
+    help="Log as key=value lines or as JSON, on standard error.",
+)  # fmt: skip
 @click.option("--parent", type=int, hidden=True)
 def run(
     target: str,
@@ -59,6 +68,9 @@ def run(
     zone: str | None,
     labels: tuple[str, ...],
     store: str | None,
+    http: str | None,
+    log_level: str,
+    log_format: str,
     parent: int | None,
 ) -> None:
     """Run workers of the app APP in MODULE.
@@ -75,10 +87,12 @@ def run(
         die_with_parent(parent)
     if store is not None:  # other processes inherit it this way, so their command lines show no password
         os.environ["QUORATE_APP_STORE"] = store
-    begin(sys.stderr, level="info", form="text")
+    begin(sys.stderr, level=log_level, form=log_format)
     if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
-    settings = Settings(target, url or running_url(), name, listen, advertise, zone, labels)
+    settings = Settings(
+        target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format
+    )
     if settings.url is None:
         from quorate.cli.up import run_cluster
 

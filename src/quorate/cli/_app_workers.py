@@ -13,17 +13,20 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Coroutine, Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from quorate.app import App
+from quorate.cli._app_http import supervisor_server, worker_server
+from quorate.cli._app_reload import watch_files
 from quorate.cli._signals import Signals
 from quorate.engine.python import python_module
-from quorate.errors import ConfigError
+from quorate.errors import CallFailed, ConfigError
+from quorate.node.health import Health
 
 __all__ = ["Settings", "load", "run_worker", "supervise", "worker_command"]
 
@@ -50,6 +53,9 @@ class Settings:
     advertise: str | None = None
     zone: str | None = None
     labels: tuple[str, ...] = ()
+    http: str | None = None
+    log_level: str = "info"
+    log_format: str = "text"
 
     def numbered(self, number: int) -> Settings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -105,29 +111,44 @@ def _failed(module_name: str) -> ConfigError:
 def run_worker(settings: Settings) -> None:
     """Run a worker until SIGTERM or SIGINT, then hand over its keys."""
     app = load(settings.target)
-    _run(_work(app, settings))
+    # After the import, so that this does nothing if the program configures logging itself.
+    logging.basicConfig(level=settings.log_level.upper(), handlers=logging.getLogger("quorate").handlers)
+    if settings.http is not None:
+        with contextlib.suppress(ConfigError):  # /metrics says what to install
+            app.enable_metrics()
+    try:
+        _run(_work(app, settings))
+    except CallFailed as error:  # of a lifespan
+        _log.error("%s", error, exc_info=error.__cause__)
+        raise SystemExit(1) from None
 
 
 def _run(main: Coroutine[Any, Any, None]) -> None:
-    try:
-        uvloop: Any = importlib.import_module("uvloop")
-    except ImportError:
-        asyncio.run(main)
-    else:
-        uvloop.run(main)
+    module: Any = asyncio
+    with contextlib.suppress(ImportError):  # running inside `except` would put this error before every traceback
+        module = importlib.import_module("uvloop")
+    module.run(main)
 
 
 async def _work(app: App, settings: Settings) -> None:
-    with contextlib.suppress(asyncio.CancelledError), _cancelled_by_signals():
-        async with app.run(
+    with contextlib.suppress(asyncio.CancelledError), _cancelled_by_signals(), contextlib.ExitStack() as stack:
+        running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
             labels=settings.labels,
-        ) as running:  # fmt: skip
+        )  # fmt: skip
+        if settings.http is not None:
+            _announce(stack.enter_context(worker_server(settings.http, running)))
+        async with running:
             _log.info("worker started", extra={"fields": {"app": app.name, "worker": running.name, "pid": os.getpid()}})
             try:
                 await asyncio.get_running_loop().create_future()
             finally:
                 _log.info("worker stopping", extra={"fields": {"app": app.name, "worker": running.name}})
+
+
+def _announce(server: Health) -> None:
+    if not server.address.startswith("unix:"):  # the system may have chosen the port
+        _log.info("serving HTTP", extra={"fields": {"address": server.address}})
 
 
 @contextlib.contextmanager
@@ -162,6 +183,9 @@ def worker_command(settings: Settings, *more: str) -> list[str]:
         "--listen": settings.listen,
         "--advertise": settings.advertise,
         "--zone": settings.zone,
+        "--http": settings.http,
+        "--log-level": settings.log_level,
+        "--log-format": settings.log_format,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--label={label}" for label in settings.labels]
@@ -197,15 +221,21 @@ def supervise(settings: Settings, count: int, *, reload: bool) -> int:
     A worker that was called wrongly ends all of them. With ``reload`` all workers are started again when a Python file
     below the current directory changes.
     """
-    with Signals() as signals:
-        workers = [_Worker(settings.numbered(number) if count > 1 else settings) for number in range(count)]
+    with Signals() as signals, contextlib.ExitStack() as stack:
+        numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
+        if settings.http is not None:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))
+            paths = [f"{folder}/{number}" for number in range(count)]
+            numbered = [replace(own, http=f"unix:{path}") for own, path in zip(numbered, paths, strict=True)]
+            _announce(stack.enter_context(supervisor_server(settings.http, paths)))
+        changes = stack.enter_context(contextlib.closing(watch_files(LOOK_SECONDS)))
+        if reload:
+            next(changes)  # watch before the workers read the files
+        workers = [_Worker(own) for own in numbered]
         try:
-            files = _python_files() if reload else {}
             while not signals.wait(LOOK_SECONDS):
-                if reload and (now := _python_files()) != files:
-                    changed = sorted(str(path) for path, _ in now.items() ^ files.items())
+                if reload and (changed := next(changes)):
                     _log.info("restarting workers", extra={"fields": {"changed": changed[0]}})
-                    files = now
                     _stop(workers)
                     for worker in workers:
                         worker.start()
@@ -232,19 +262,3 @@ def _stop(workers: list[_Worker]) -> None:
 def _ending(worker: _Worker, code: int) -> dict[str, Any]:
     reason = {"signal": signal.Signals(-code).name} if code < 0 else {"exit_code": code}
     return {"pid": worker.process.pid, **reason}
-
-
-def _python_files() -> dict[Path, int]:
-    """Return the Python files below the current directory with their times, without hidden and virtual environments."""
-    found: dict[Path, int] = {}
-    for folder, folders, names in os.walk("."):
-        folders[:] = [
-            each for each in folders
-            if not each.startswith(".") and not os.path.exists(os.path.join(folder, each, "pyvenv.cfg"))
-        ]  # fmt: skip
-        for name in names:
-            if name.endswith(".py"):
-                path = Path(folder, name)
-                with contextlib.suppress(OSError):  # removed in between
-                    found[path] = path.stat().st_mtime_ns
-    return found

@@ -41,7 +41,7 @@ class Health:
 
     * ``address``: ``host:port`` or ``unix:/path``. With port 0 the system chooses a port, and :attr:`address` has it.
     * ``live()`` returns whether the node runs. ``ready(timeout)`` returns, or raises an error that says why not.
-      ``status()`` returns the numbers for the metrics.
+      ``status()`` returns the numbers for the metrics, unless ``metrics()`` returns the whole text.
 
     Raises ConfigError if the address is in use or not one of this host.
     """
@@ -52,14 +52,15 @@ class Health:
         *,
         live: Callable[[], bool],
         ready: Callable[[float], object],
-        status: Callable[[], Mapping[str, Any]],
+        status: Callable[[], Mapping[str, Any]] = dict,
+        metrics: Callable[[], bytes] | None = None,
     ) -> None:
         where = parse_address(address, any_port=True)
         self._socket = listen_on(where, insecure=True)
         self._socket.setblocking(True)  # the server waits before it accepts, and accepted sockets must block
         self.live: Final = live
         self.ready: Final = ready
-        self.status: Final = status
+        self.metrics: Final = metrics or (lambda: metrics_text([status()]))
         self.address: Final = str(Address(where.host, self._socket.getsockname()[1]) if where.is_any_port else where)
         health = self
 
@@ -166,7 +167,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _metrics(self) -> None:
         try:
-            text = metrics_text([self.parent.status()])
+            text = self.parent.metrics()
         except ConfigError as error:
             self._answer(501, {"error": str(error)})
         except QuorateError as error:
