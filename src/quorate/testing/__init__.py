@@ -1,12 +1,13 @@
 """Tools to test your own system: real and simulated clusters, faults, histories, a linearizability checker.
 
+- :func:`run_app`: your app in the test's process, with fakes and a clock to advance. It needs msgspec.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
 - :class:`History` and :func:`check`: record what clients saw, and judge it.
 - :class:`FlowRig`: recipes on a real store, one step at a time, with an interruption at any wait.
 - :class:`PostgresServer` and :class:`PgBouncer`: real servers for apps that keep their state in PostgreSQL.
 - :class:`StateStoreSuite`: the tests that every store of components must pass. It needs msgspec.
-- The pytest fixtures ``quorate_cluster`` and ``sim_cluster``: see :mod:`quorate.testing.fixtures`.
+- The pytest fixtures ``quorate_app``, ``quorate_cluster`` and ``sim_cluster``: see :mod:`quorate.testing.fixtures`.
 
 Names are imported on first use, because every pytest run of an environment with Quorate imports this package.
 """
@@ -17,6 +18,9 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from quorate.testing.apps import AppRig as AppRig
+    from quorate.testing.apps import ManualClock as ManualClock
+    from quorate.testing.apps import run_app as run_app
     from quorate.testing.flows import FlowClient, FlowRig, FlowTask
     from quorate.testing.history import NEVER, History, Operation
     from quorate.testing.linearizability import MUTEX, REGISTER, Model, Verdict, check
@@ -68,11 +72,13 @@ _MODULES = (
     "simulation.seeds",
     "simulation.state_machine",
 )
+_NEED_MSGSPEC = {"AppRig": "apps", "ManualClock": "apps", "run_app": "apps", "StateStoreSuite": "stores"}
+"""These names are not in ``__all__``, so that ``import *`` works without msgspec."""
 
 
 def __getattr__(name: str) -> Any:
-    if name == "StateStoreSuite":  # not in __all__, so that `import *` works without msgspec
-        return importlib.import_module(f"{__name__}.stores").StateStoreSuite
+    if name in _NEED_MSGSPEC:
+        return getattr(importlib.import_module(f"{__name__}.{_NEED_MSGSPEC[name]}"), name)
     if name in __all__:
         for module_name in _MODULES:
             module = importlib.import_module(f"{__name__}.{module_name}")

@@ -1,4 +1,4 @@
-"""The pytest plugin: the fixtures ``quorate_cluster`` and ``sim_cluster``, and the option ``--sim-seed``.
+"""The pytest plugin: ``quorate_app``, ``quorate_cluster`` and ``sim_cluster``, and the option ``--sim-seed``.
 
 Every pytest run in an environment with Quorate loads this file. So it uses only what pytest 6.2 and pluggy 1.0 have,
 and imports nothing until a test uses a fixture.
@@ -13,10 +13,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+
+    from quorate.testing.apps import AppRig
     from quorate.testing.processes import ProcessCluster
     from quorate.testing.simulation.cluster import SimCluster
 
-__all__ = ["quorate_cluster", "sim_cluster"]
+__all__ = ["quorate_app", "quorate_cluster", "sim_cluster"]
 
 _clusters: dict[str, list[SimCluster]] = {}
 """The simulated clusters of each test, by the id of the test. Older versions of pytest have no stash for them."""
@@ -64,6 +67,17 @@ def quorate_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
     with ProcessCluster(directory=tmp_path / "quorate") as cluster:
         yield cluster
+
+
+@pytest.fixture
+def quorate_app() -> Callable[..., AbstractAsyncContextManager[AppRig]]:
+    """Run an app in the test's process: ``async with quorate_app(app, provide={"pool": fake}) as rig``.
+
+    The arguments are those of :func:`quorate.testing.run_app`. It works in the event loop of any pytest plugin.
+    """
+    from quorate.testing.apps import run_app
+
+    return run_app
 
 
 @pytest.hookimpl(hookwrapper=True)  # newer forms are unknown to pluggy 1.0

@@ -1,0 +1,108 @@
+"""Exceptions that an app declares with @app.error."""
+
+import dataclasses
+from collections.abc import AsyncIterator
+from decimal import Decimal
+
+import pydantic
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.event_loop import in_event_loop
+from app.playing import play
+from quorate import CallFailed, ConfigError
+
+
+class Bid(pydantic.BaseModel):
+    cents: int
+
+
+class TooLow(Exception):
+    def __init__(self, best: Bid, *, step: Decimal) -> None:
+        self.best, self.step = best, step
+
+
+class FarTooLow(TooLow):
+    pass
+
+
+@dataclasses.dataclass(slots=True)
+class Closed(Exception):
+    days: tuple[int, ...]
+
+
+class NoFile(OSError):
+    pass
+
+
+ERRORS = {
+    "low": lambda: TooLow(Bid(cents=5), step=Decimal("0.5")),
+    "far": lambda: FarTooLow(Bid(cents=5), step=Decimal("0.5")),
+    "closed": lambda: Closed((6, 7)),
+    "file": lambda: NoFile(2, "missing", "a.txt"),
+    "opaque": lambda: Closed(object()),
+    "bug": lambda: KeyError("bug"),
+}
+
+
+def version(*errors):
+    app = q.App("errors")
+    for error in errors:
+        app.error(error)
+
+    @app.sharded(slots=2)
+    class Chain(q.Component[int]):
+        @q.call(idempotent=True)
+        async def fail(self, name: str) -> None:
+            if self.key:
+                await Chain.at(self.key - 1).fail(name)
+            raise ERRORS[name]()
+
+        @q.stream
+        async def values(self) -> AsyncIterator[int]:
+            yield 1
+            raise ERRORS["low"]()
+
+    return app, Chain
+
+
+app, Chain = version(TooLow, Closed, NoFile)
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+def test_declared_error_arrives_with_its_attributes_and_is_not_logged(depth, caplog):
+    async def scenario():
+        for name, cls in ("low", TooLow), ("far", TooLow), ("closed", Closed), ("file", NoFile):
+            with pytest.raises(cls) as caught:
+                await Chain.at(depth).fail(name)
+            assert str(caught.value) == str(ERRORS[name]())
+            for attribute in "best", "step", "days", "errno", "filename":
+                assert getattr(caught.value, attribute, None) == getattr(ERRORS[name](), attribute, None)
+        with pytest.raises(TooLow):
+            [value async for value in Chain.at(0).values()]
+
+    play(app, scenario)
+    assert not [record for record in caplog.records if record.name == "quorate.app"]
+
+
+@in_event_loop
+async def test_caller_without_the_class_gets_call_failed_with_the_original():
+    older, chain = version()
+    async with quorate.aio.local() as client, app.run(client), older.connect(client):
+        for name, original in ("low", "TooLow"), ("bug", "KeyError"):
+            with pytest.raises(CallFailed) as caught:
+                await chain.at(2).fail(name)
+            assert (caught.value.original.type, caught.value.original.text) == (original, str(ERRORS[name]()))
+
+
+def test_error_that_cannot_be_encoded_becomes_call_failed(caplog):
+    with pytest.raises(CallFailed, match="raised Closed"):
+        play(app, lambda: Chain.at(0).fail("opaque"))
+    assert "its attributes cannot be encoded" in caplog.text
+
+
+@pytest.mark.parametrize("cls", [int, SystemExit, quorate.Moved, type("TooLow", (Exception,), {})])
+def test_unsuitable_class_is_refused(cls):
+    with pytest.raises(ConfigError, match=cls.__name__):
+        app.error(cls)

@@ -1,0 +1,94 @@
+"""Apps in real web servers: Django and Flask under `gunicorn --preload`, and the auction example under uvicorn."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import httpx
+import pytest
+
+from cli.running import PATIENCE, Command
+
+pytestmark = pytest.mark.slow
+
+HERE = Path(__file__).parent
+AUCTION = HERE.parents[1] / "examples" / "auction"
+PRELOADED = """
+import os
+from service import Counter, app
+
+running = app.connect_sync().open()
+early = Counter.at("a", timeout=60)
+running.call(early.add())
+os.register_at_fork(after_in_parent=lambda: running.call(Counter.at("parent", timeout=60).add()))
+"""
+FLASK = """
+import flask
+
+site = flask.Flask("site")
+site.get("/")(lambda: str(running.call(Counter.at("a", timeout=60).add())))
+"""
+DJANGO = """
+from django import conf, http, urls
+from django.core.wsgi import get_wsgi_application
+
+conf.settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])
+urlpatterns = [urls.path("", lambda request: http.HttpResponse(running.call(early.add())))]
+site = get_wsgi_application()
+"""
+
+
+@contextlib.contextmanager
+def serve(command, folder, url, modules):
+    """Start a server on a listening socket, whose descriptor replaces the braces. Yield a client."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        server = subprocess.Popen(
+            [sys.executable, "-m", *command.format(listener.fileno()).split()],
+            cwd=folder, pass_fds=[listener.fileno()], start_new_session=True,
+            env={**os.environ, "QUORATE_URL": url, "PYTHONPATH": str(modules), "HOME": str(folder)},
+        )  # fmt: skip
+    try:
+        with httpx.Client(base_url=address, timeout=PATIENCE, trust_env=False, headers={"Connection": "close"}) as web:
+            yield web
+    finally:
+        os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+@pytest.mark.parametrize("site", [FLASK, DJANGO], ids=["flask", "django"])
+def test_connection_from_before_the_fork_works_in_the_children(site, url, tmp_path, capfd):
+    (tmp_path / "web.py").write_text(PRELOADED + site, encoding="utf-8")
+    with (
+        Command("app", "run", "service:app", f"--url={url}", cwd=HERE),
+        serve("gunicorn web:site --preload --workers=2 --threads=4 --bind=fd://{}", tmp_path, url, HERE) as web,
+        ThreadPoolExecutor(8) as threads,
+    ):
+        assert sorted(response.json() for response in threads.map(web.get, 40 * ["/"])) == list(range(2, 42))
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_auction_takes_bids_and_sends_events(url, tmp_path):
+    with serve("uvicorn web:api --fd={}", tmp_path, url, AUCTION) as web, web.stream("GET", "/lots/a/events") as stream:
+
+        def bid(cents, key):
+            return web.post("/lots/a/bids", json={"bidder": "Zoë", "cents": cents}, headers={"Idempotency-Key": key})
+
+        events = filter(None, stream.iter_lines())
+        assert '"best":null' in next(events)
+        assert bid(500, "1").json() == bid(500, "1").json() == web.get("/lots/a").json()
+        assert '{"bidder":"Zoë","cents":500}' in next(events)
+        assert bid(500, "2").json() == {"detail": {"minimum": 501}}
+        assert (bid(600, "1").status_code, bid(-1, "3").status_code) == (409, 422)
+
+
+@pytest.mark.timeout(300)
+def test_auction_passes_strict_type_checks(tmp_path):
+    pytest.importorskip("mypy")
+    options = ["--strict", "--config-file=", f"--cache-dir={tmp_path}"]
+    subprocess.run([sys.executable, "-m", "mypy", *options, "."], cwd=AUCTION, check=True)
