@@ -40,7 +40,7 @@ class Auction(q.Component[str]):
 
     async def on_activate(self) -> None:
         self.lot = await self.state.get(Lot, default=Lot())
-        self.changes = q.Feed[Lot](overflow="drop")
+        self.changes: q.Feed[Lot] = q.Feed(overflow="drop")
 
     @q.call(idempotent=True)
     async def bid(self, bid: Bid) -> Lot:
