@@ -219,17 +219,18 @@ async def test_metrics_describe_a_worker_without_its_keys():
 
 
 @in_event_loop
-async def test_failing_health_is_a_problem_until_it_recovers(monkeypatch):
+async def test_failing_health_is_a_problem_until_it_recovers(monkeypatch, caplog):
     monkeypatch.setattr(checkup, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     app, account = bank()
     async with quorate.aio.local() as client, app.run(client, name="w") as running:
         await account.at("anna").balance()
         account.is_sick = True
-        while not (shown := await problems.read_problems(running.client)):
+        while not (shown := await problems.read_problems(running.client)) or shown["w"][0].failures < 2:
             await asyncio.sleep(0.01)
         [problem] = shown["w"]
         assert (problem.subject, problem.action, problem.error) == ("Account 'anna'", "health", "OSError: no database")
+        assert caplog.text.count("Traceback") == 1
         account.is_sick = False
         while await problems.read_problems(running.client):
             await asyncio.sleep(0.01)

@@ -28,14 +28,26 @@ async def watch_health(host: Host) -> None:
     runtime, problems = host.facilities.runtime, host.facilities.problems
     failing: set[Activation] = set()
 
+    async def ask(activation: Activation) -> None:
+        try:
+            await activation.component.health()
+        except Exception as error:
+            if activation not in failing:
+                raise  # its traceback is logged once
+            problems.add(activation.owned, activation.key, "health", f"{type(error).__name__}: {error}")
+        else:
+            forget(activation)
+
     async def check(activation: Activation) -> None:
-        where, error = f"{activation}: health()", None
-        if activation.is_open:
-            error = await run_standalone(runtime, None, where, activation.component.health, HEALTH_SECONDS)
-        if error is not None:
+        where = f"{activation}: health()"
+        if not activation.is_open:
+            forget(activation)
+        elif error := await run_standalone(runtime, None, where, lambda: ask(activation), HEALTH_SECONDS):
             failing.add(activation)
             problems.add(activation.owned, activation.key, "health", error)
-        elif activation in failing:
+
+    def forget(activation: Activation) -> None:
+        if activation in failing:
             failing.remove(activation)
             problems.remove(activation.owned, activation.key, "health")
 
