@@ -1,16 +1,22 @@
 """The conformance suite on the default store, over each coordination service."""
 
 import contextlib
+import uuid
 
 import pytest
 
-from backends.conftest import service_url, shared_cluster
+from backends.conftest import deployments
 from quorate import aio
 from quorate.app.model.slots import claim_key
 from quorate.app.state.cluster import ClusterStore
 from quorate.testing import StateStoreSuite
 
-__all__ = ["service_url", "shared_cluster"]
+__all__ = ["deployments"]
+
+
+@pytest.fixture(params=["zookeeper-3.8", "etcd-3.6", "consul-1.8"])
+def service_url(request, deployments):
+    return f"{deployments.cluster(request.param).url}/{uuid.uuid4().hex}/"
 
 
 class TestOverQuorate(StateStoreSuite):

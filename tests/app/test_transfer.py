@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from backends.conftest import service_url, shared_cluster
+from app.test_cluster_store import deployments, service_url
 from cli.running import invoke, until
 from postgres import ledger
 from postgres.ledger import KEYS, deposit, eventually, make_app
@@ -21,7 +21,7 @@ from quorate.app.state.cluster import ClusterRows
 from quorate.app.state.store import Row
 from quorate.errors import ConfigError, ConnectionLost
 
-__all__ = ["service_url", "shared_cluster"]
+__all__ = ["deployments", "service_url"]
 
 
 def fill(url, store):
@@ -188,9 +188,10 @@ def test_worker_that_slept_through_a_migration_does_not_rejoin(run, url, start_w
     worker.pause()
     until(lambda: not rows_of(url, "live/workers/"))
     run("migrate", "--slots=Account=3")
+    run("migrate", "--slots=Account=8")  # so that its declarations are right again
     worker.resume()
     until(lambda: "was migrated after this worker started" in capfd.readouterr().err)
-    assert deposit(url, None, slots=3) == 1
+    assert deposit(url, None) == 1
 
 
 @pytest.mark.slow
