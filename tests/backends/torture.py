@@ -13,10 +13,12 @@ import argparse
 import contextlib
 import random
 import sys
+import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import quorate
@@ -25,7 +27,8 @@ from backends.setups import SETTINGS
 from quorate.testing.torture.checks import Report, judge
 from quorate.testing.torture.proxy import CLIENT, Network
 from quorate.testing.torture.record import Record
-from quorate.testing.torture.workloads import WORKLOADS, Settings, User, Workload
+from quorate.testing.torture.workers import Workers
+from quorate.testing.torture.workloads import NEED_WORKERS, WORKLOADS, Settings, User, Workload
 
 TIMEOUTS = (10.0, 5.0, 1.0)
 """The timeouts of the clients of a workload, in turn."""
@@ -98,7 +101,11 @@ def run(
         servers = Servers(name, members, network)
         stack.enter_context(servers.cluster)
         urls = [servers.through_front() for _ in range(fronts)] or [servers.url]
-        works = [WORKLOADS[workload](Settings(seed)) for workload in workloads]
+        url, workers = f"{servers.url}/torture", None
+        if NEED_WORKERS.intersection(workloads):
+            workers = stack.enter_context(Workers(url, Path(stack.enter_context(tempfile.TemporaryDirectory()))))
+        settings = Settings(seed, url=url, ledger=str(workers.ledger) if workers else "")
+        works = [WORKLOADS[workload](settings) for workload in workloads]
         users: list[tuple[Workload, User]] = []
         for work in works:
             for number in range(work.users):
@@ -110,7 +117,7 @@ def run(
         for thread in threads:
             thread.start()
         try:
-            _inject_faults(servers, record, dice, seconds, faults)
+            _inject_faults(servers, record, dice, seconds, faults, workers)
         finally:
             stopping.set()
             for thread in threads:
@@ -130,7 +137,9 @@ def _use(work: Workload, user: User, record: Record, stopping: threading.Event) 
         record.add_error(f"a client of {work.name}", error, log=traceback.format_exc())
 
 
-def _inject_faults(servers: Servers, record: Record, dice: random.Random, seconds: float, faults: list[str]) -> None:
+def _inject_faults(
+    servers: Servers, record: Record, dice: random.Random, seconds: float, faults: list[str], workers: Workers | None
+) -> None:
     """Cause one fault after the other for ``seconds`` seconds."""
     end = time.monotonic() + seconds
     number = 0
@@ -141,7 +150,9 @@ def _inject_faults(servers: Servers, record: Record, dice: random.Random, second
         member = leader if kind.endswith("leader") else dice.choice(servers.cluster.fronts or servers.cluster.members)
         number += 1
         record.add("fault", number=number, kind=kind, node=f"m{member.index}")
-        with servers.fault(kind, member):
+        with servers.fault(kind, member), contextlib.ExitStack() as stack:
+            if workers is not None:
+                stack.callback(workers.disturb(dice.choice(workers.children), dice.choice(("kill", "stop", "pause"))))
             time.sleep(dice.uniform(1.0, 6.0))
         servers.cluster.leader()
         record.add("healed", number=number, kind=kind)

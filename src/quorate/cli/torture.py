@@ -19,6 +19,7 @@ from quorate.errors import NodeFailed, NoQuorum
 
 if TYPE_CHECKING:
     from quorate.testing.torture.checks import Report
+    from quorate.testing.torture.runner import Options
 
 __all__ = ["torture"]
 
@@ -42,6 +43,10 @@ DETAIL_SHOWN = 1500
 @click.option(
     "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
 )
+@click.option(
+    "--store", type=click.Choice(["cluster", "postgres"], case_sensitive=False), default="cluster", show_default=True,
+    help="Where components keep their state. postgres starts a temporary server.",
+)  # fmt: skip
 @click.option("--history", type=click.Path(dir_okay=False, path_type=Path), help="Write all operations to this file.")
 @click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw a timeline of the run as SVG.")
 @click.option(
@@ -58,6 +63,7 @@ def torture(
     seed: int | None,
     faults: str,
     workloads: str,
+    store: str,
     history: Path | None,
     picture: Path | None,
     saved_history: Path | None,
@@ -71,7 +77,7 @@ def torture(
 
     Exit codes: 0 nothing is wrong; 1 the history shows an error; 2 an option cannot be used.
     """
-    from quorate.testing.torture import checks, record, schedule, timeline
+    from quorate.testing.torture import checks, record, runner, schedule, timeline
     from quorate.testing.torture.workloads import WORKLOADS
 
     if faults == "list":
@@ -91,7 +97,8 @@ def torture(
     else:
         if seed is None:
             seed = secrets.randbelow(1 << 31)
-        events = _run(seed, minutes * 60, nodes, faults, tuple(names), stale_reads, history, as_json)
+        options = runner.Options(seed, minutes * 60, nodes, faults, tuple(names), stale_reads, history, store)
+        events = _run(options, as_json)
     report = checks.judge(events)
     if picture is not None:
         picture.write_text(timeline.draw(events), encoding="utf-8")
@@ -102,27 +109,28 @@ def torture(
     ctx.exit(0 if report else 1)
 
 
-def _run(
-    seed: int, seconds: float, nodes: int, faults: str, workloads: tuple[str, ...], stale_reads: bool,
-    history: Path | None, as_json: bool,
-) -> list[dict[str, Any]]:  # fmt: skip
+def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
     from quorate.testing.torture import host
-    from quorate.testing.torture.runner import Options, run
+    from quorate.testing.torture.runner import run
 
     host.private_mounts()
     # Let SIGTERM end the run as Ctrl-C does, with all its processes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     err = console(stderr=True)
-    options = Options(seed, seconds, nodes, faults, workloads, stale_reads, history)
     if as_json or not err.is_terminal:
         if not as_json:
-            click.echo(f"seed {seed}", err=True)
+            click.echo(f"seed {options.seed}", err=True)
         return run(options)
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-    columns = (TextColumn(f"seed {seed}"), BarColumn(), TimeRemainingColumn(), TextColumn("{task.fields[text]}"))
+    columns = (
+        TextColumn(f"seed {options.seed}"),
+        BarColumn(),
+        TimeRemainingColumn(),
+        TextColumn("{task.fields[text]}"),
+    )
     with Progress(*columns, console=err, transient=True) as progress:
-        task = progress.add_task("", total=seconds, text="starting")
+        task = progress.add_task("", total=options.seconds, text="starting")
         activities: list[str] = []
 
         def report(event: str, fields: dict[str, Any]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.errors import InvalidArgument
 from quorate.testing.torture.faults import FaultInjector
-from quorate.testing.torture.schedule import ALONE, FAULTS, GROUPS, draw_schedule, parse_faults
+from quorate.testing.torture.schedule import ALONE, BESIDE, FAULTS, GROUPS, draw_schedule, parse_faults
 
 
 def test_the_same_seed_gives_the_same_schedule() -> None:
@@ -23,7 +23,7 @@ def test_a_long_schedule_has_every_kind_and_no_overlap_with_those_that_need_a_he
     assert {fault.kind for fault in faults} == set(FAULTS)
     assert all(one.number < other.number for one, other in itertools.pairwise(faults))
     assert all(0 <= fault.draw < 1 and fault.seconds >= 0 and 0 < fault.at < 300 for fault in faults)
-    node_faults = [fault for fault in faults if fault.kind != "worker"]
+    node_faults = [fault for fault in faults if fault.kind not in BESIDE]
     for one, other in itertools.combinations(node_faults, 2):
         if one.kind in ALONE:
             assert other.at > one.at + one.seconds or other.at + other.seconds < one.at, (one, other)

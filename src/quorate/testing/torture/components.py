@@ -1,6 +1,6 @@
-"""The app of the workload ``components``, and one of its workers as a child process.
+"""The app of the workloads that call components, and one of its workers as a child process.
 
-``Counted`` keeps its sums in the cluster. ``Ledger`` keeps them in a SQLite database, which compares epochs, and which
+``Counted`` keeps its sums in the store. ``Ledger`` keeps them in a SQLite database, which compares epochs, and which
 records every write that it accepts with the epoch and the worker.
 """
 
@@ -15,8 +15,10 @@ import sys
 from typing import Final
 
 import quorate.app as q
+from quorate import aio
 from quorate.errors import QuorateError
 from quorate.testing.child_process import die_with_parent, send_reply
+from quorate.testing.torture.bank import Account, PipelinedAccount
 from quorate.testing.torture.workers import LEDGER
 
 __all__ = ["Counted", "Ledger", "app", "open_ledger"]
@@ -24,6 +26,8 @@ __all__ = ["Counted", "Ledger", "app", "open_ledger"]
 TTL_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
 app: Final = q.App("torture")
+app.sharded(slots=16, passivate=5.0)(Account)
+app.sharded(slots=16, passivate=5.0, pipeline=True)(PipelinedAccount)
 
 
 def open_ledger(path: str) -> sqlite3.Connection:
@@ -40,7 +44,7 @@ def open_ledger(path: str) -> sqlite3.Connection:
 
 @app.sharded(slots=16, passivate=5.0)
 class Counted(q.Component[str]):
-    """A sum in the cluster. An addition with an unknown outcome is sent again."""
+    """A sum in the store. An addition with an unknown outcome is sent again."""
 
     @q.call(idempotent=True)
     async def add(self) -> int:
@@ -53,6 +57,46 @@ class Counted(q.Component[str]):
     async def total(self) -> int:
         """Return the sum."""
         return await self.state.get(int, default=0)
+
+
+@app.sharded(slots=16, passivate=5.0)
+class Relay(q.Component[str]):
+    """Passes each addition on. If it is repeated, the nested call must not count again."""
+
+    @q.call(idempotent=True)
+    async def add(self) -> int:
+        """Add one to the other key, and return its sum."""
+        total = await Counted.at(f"behind {self.key}").add()
+        await asyncio.sleep(0.01)  # gives faults time to strike between the two commits
+        await self.state.put(total)
+        return total
+
+    @q.read
+    async def total(self) -> int:
+        """Return the sum of the other key."""
+        return await Counted.at(f"behind {self.key}").total()
+
+
+@app.sharded(slots=16, passivate=1.0)
+class Alarms(q.Component[str]):
+    """Reminders, each with a note on what has become of it."""
+
+    @q.call(idempotent=True)
+    async def set(self, name: str, seconds: float) -> None:
+        """Store a reminder and its note."""
+        await self.remind(name, after=seconds)
+        await self.state.map("notes", str).put(name, "set")
+
+    async def on_reminder(self, name: str) -> None:
+        """Note the delivery."""
+        notes = self.state.map("notes", str)
+        note = await notes.get(name, default="stored without its note")
+        await notes.put(name, "delivered" if note == "set" else note)
+
+    @q.read
+    async def notes(self) -> list[tuple[str, str]]:
+        """Return all notes."""
+        return [note async for note in self.state.map("notes", str).items()]
 
 
 @app.sharded(slots=16, passivate=5.0, state="own")
@@ -95,9 +139,11 @@ async def work(url: str, name: str) -> None:
     input_end = loop.run_in_executor(None, sys.stdin.read)
     while not input_end.done():
         try:
-            async with app.run(url, name=name, listen="127.0.0.1:0", ttl=TTL_SECONDS, stop_seconds=5.0):
-                send_reply({"running": True})
-                await input_end
+            async with aio.connect(url) as client:
+                ttl = max(TTL_SECONDS, client.capabilities.ttl_range[0])
+                async with app.run(client, name=name, listen="127.0.0.1:0", ttl=ttl, stop_seconds=5.0):
+                    send_reply({"running": True})
+                    await input_end
         except QuorateError as error:  # noqa: PERF203
             print(f"{name} cannot join: {error}", file=sys.stderr, flush=True)
             with contextlib.suppress(asyncio.TimeoutError):

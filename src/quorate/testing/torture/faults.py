@@ -242,19 +242,15 @@ class FaultInjector:
     def worker(self, planned: PlannedFault, victim: Node) -> End:
         """Kill, stop or pause a worker of the app. Afterwards it takes over components again."""
         assert self.workers is not None, "a run without workers has no faults of this kind"
-        workers = self.workers
-        child = workers.children[int(planned.draw * len(workers.children))]
-        how = planned.details["how"]
-        if how == "pause" and child.running:
-            child.pause()
-        else:
-            child.stop(kill=how == "kill")
+        children = self.workers.children
+        return self.workers.disturb(children[int(planned.draw * len(children))], planned.details["how"])
 
-        def end() -> None:
-            child.resume()
-            workers.start(child)
-
-        return end
+    def database(self, planned: PlannedFault, victim: Node) -> End:
+        """Kill, stop or pause the PostgreSQL server that has the state of the app."""
+        database = self.workers.database if self.workers else None
+        assert database is not None, "a run without a database has no faults of this kind"
+        getattr(database, planned.details["how"])()
+        return database.resume if planned.details["how"] == "pause" else database.restart
 
     def transfer(self, planned: PlannedFault, victim: Node) -> End:
         """Transfer the leadership to the follower that has most of the log."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import importlib.util
 import shutil
 import tempfile
 import threading
@@ -19,7 +20,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from quorate.errors import QuorateError
+from quorate.errors import ConfigError, QuorateError
+from quorate.testing.postgres import PostgresServer
 from quorate.testing.torture import host
 from quorate.testing.torture.cluster import Cluster, Node
 from quorate.testing.torture.convergence import stored_digests
@@ -28,8 +30,7 @@ from quorate.testing.torture.proxy import Network
 from quorate.testing.torture.record import Record
 from quorate.testing.torture.schedule import PlannedFault, draw_schedule, parse_faults
 from quorate.testing.torture.workers import Workers
-from quorate.testing.torture.workloads import WORKLOADS, Settings, User, Workload
-from quorate.testing.torture.workloads.components import Components
+from quorate.testing.torture.workloads import NEED_WORKERS, WORKLOADS, Settings, User, Workload
 from quorate.version import __version__
 
 __all__ = ["Options", "run"]
@@ -53,7 +54,8 @@ class Options:
     """What to run.
 
     ``seconds`` is the duration of the load. ``faults`` is a list for
-    :func:`~quorate.testing.torture.schedule.parse_faults`. An empty ``workloads`` means all of them.
+    :func:`~quorate.testing.torture.schedule.parse_faults`. An empty ``workloads`` means all of them. ``store`` is where
+    components keep their state: "cluster", or "postgres" for a temporary PostgreSQL server.
     """
 
     seed: int
@@ -63,6 +65,7 @@ class Options:
     workloads: tuple[str, ...] = ()
     stale_reads: bool = False
     history: Path | None = None
+    store: str = "cluster"
 
 
 def run(options: Options, report: Report = lambda event, fields: None) -> list[dict[str, Any]]:
@@ -74,10 +77,14 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
     missing = host.missing_tools([*kinds, "worker"])
     names = [name for name in WORKLOADS if not options.workloads or name in options.workloads]
     if "worker" in missing and not options.workloads:
-        names.remove(Components.name)
-    kinds = tuple(
-        kind for kind in kinds if kind not in missing and not (kind == "worker" and Components.name not in names)
-    )
+        names = [name for name in names if name not in NEED_WORKERS]
+    has_workers = not NEED_WORKERS.isdisjoint(names)
+    if has_workers and "worker" in missing:
+        raise ConfigError(f"these workloads cannot run: {missing['worker']}")
+    if options.store == "postgres" and importlib.util.find_spec("asyncpg") is None:
+        raise ConfigError("the store postgres needs asyncpg: pip install asyncpg")
+    has_victim = {"worker": has_workers, "database": has_workers and options.store == "postgres"}
+    kinds = tuple(kind for kind in kinds if kind not in missing and has_victim.get(kind, True))
     head = {
         "version": __version__, **asdict(options), "history": None, "workloads": names, "kinds": kinds,
         "missing": missing,
@@ -130,8 +137,9 @@ class Run:
         operator = stack.enter_context(connect(self.cluster.url))
         clients = stack.enter_context(contextlib.ExitStack())
         workers = None
-        if Components.name in names:
-            workers = clients.enter_context(Workers(self.cluster.url, self.cluster.directory))
+        if NEED_WORKERS.intersection(names):
+            database = clients.enter_context(PostgresServer()) if self.options.store == "postgres" else None
+            workers = clients.enter_context(Workers(self.cluster.url, self.cluster.directory, database))
         settings = Settings(
             self.options.seed, self.options.stale_reads, self.cluster.url, str(workers.ledger) if workers else ""
         )

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["ALONE", "FAULTS", "GROUPS", "PlannedFault", "draw_schedule", "parse_faults"]
+__all__ = ["ALONE", "BESIDE", "FAULTS", "GROUPS", "PlannedFault", "draw_schedule", "parse_faults"]
 
 FAULTS: Final[dict[str, str]] = {
     "kill": "kill -9 of one node, which then restarts with the same data",
@@ -25,6 +25,7 @@ FAULTS: Final[dict[str, str]] = {
     "holder": "a client that holds a lock is killed, or paused until its lease has expired",
     "transfer": "a requested leadership transfer",
     "worker": "a worker of an app is killed, stopped cleanly, or paused for longer than its session",
+    "database": "PostgreSQL is killed, stopped cleanly, or paused (with --store postgres)",
     "partition": "a partition into a minority and a majority",
     "isolate": "the leader is isolated",
     "one_way": "messages pass in one direction only",
@@ -43,7 +44,7 @@ FAULTS: Final[dict[str, str]] = {
 """Every kind of fault, with a description for users."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
-    "processes": ("kill", "power", "restart", "rolling", "pause", "gil", "holder", "transfer", "worker"),
+    "processes": ("kill", "power", "restart", "rolling", "pause", "gil", "holder", "transfer", "worker", "database"),
     "network": ("partition", "isolate", "one_way", "bridge", "ring", "delay", "loss"),
     "disks": ("slow_sync", "failing_sync", "full_disk", "torn", "flip"),
     "clocks": ("clock",),
@@ -54,8 +55,8 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
 ALONE: Final = frozenset({"power", "rolling", "flip", "membership", "torn"})
 """Kinds that need a healthy cluster, so no other fault overlaps them."""
 
-WORKER_INTERVAL_SECONDS: Final = (1.0, 5.0)
-"""Range of the time between two faults of workers."""
+BESIDE: Final = {"worker": (1.0, 5.0), "database": (6.0, 30.0)}
+"""Kinds that happen beside those of the cluster, each with the range of the seconds from one fault to the next."""
 REST_SECONDS: Final = (0.6, 2.0)
 """Range of the time after a fault, in which the cluster can recover before the next one."""
 OVERLAP_CHANCES: Final = (0.35, 0.35, 0.35)
@@ -111,8 +112,8 @@ def draw_schedule(seed: int, seconds: float, kinds: Sequence[str], nodes: int) -
     True
     """
     rng = random.Random(f"{seed}/schedule/{nodes}")
-    worker_faults = _draw_worker_faults(seed, seconds) if "worker" in kinds else []
-    kinds = [kind for kind in kinds if kind != "worker"]
+    beside = [fault for kind in BESIDE if kind in kinds for fault in _draw_beside(seed, seconds, kind)]
+    kinds = [kind for kind in kinds if kind not in BESIDE]
     faults: list[PlannedFault] = []
     deck: list[str] = []
     at = rng.uniform(*REST_SECONDS)
@@ -136,19 +137,19 @@ def draw_schedule(seed: int, seconds: float, kinds: Sequence[str], nodes: int) -
     # Even a very short run has one fault.
     faults = [fault for fault in faults if fault.at + fault.seconds <= seconds or fault.number == 0]
     next_number = faults[-1].number + 1 if faults else 0
-    return (*faults, *(replace(fault, number=next_number + fault.number) for fault in worker_faults))
+    return (*faults, *(replace(fault, number=number) for number, fault in enumerate(beside, next_number)))
 
 
-def _draw_worker_faults(seed: int, seconds: float) -> list[PlannedFault]:
-    """Draw the faults of workers. They happen at the same time as those of the cluster."""
-    rng = random.Random(f"{seed}/workers")
+def _draw_beside(seed: int, seconds: float, kind: str) -> list[PlannedFault]:
+    """Draw the faults of workers, or of their database."""
+    rng = random.Random(f"{seed}/{kind}s")
     faults: list[PlannedFault] = []
-    at = rng.uniform(*WORKER_INTERVAL_SECONDS)
+    at = rng.uniform(*BESIDE[kind])
     while (duration := rng.uniform(0.1, 5.0)) + at <= seconds:
         details = {"how": rng.choice(("kill", "stop", "pause"))}
         draw = rng.random()
-        faults.append(PlannedFault(len(faults), round(at, 3), round(duration, 3), "worker", "any", draw, details))
-        at += rng.uniform(*WORKER_INTERVAL_SECONDS)
+        faults.append(PlannedFault(len(faults), round(at, 3), round(duration, 3), kind, "any", draw, details))
+        at += rng.uniform(*BESIDE[kind])
     return faults
 
 

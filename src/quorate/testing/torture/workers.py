@@ -1,12 +1,14 @@
-"""The workers of an app that run beside the cluster, for the workload ``components``."""
+"""The workers of an app that run beside the cluster, for the workloads that call components."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final
 
 from quorate.errors import NodeFailed, QuorateError
 from quorate.testing.child_process import Child
+from quorate.testing.postgres import PostgresServer
 
 __all__ = ["LEDGER", "Workers"]
 
@@ -19,12 +21,16 @@ LEDGER: Final = "QUORATE_TORTURE_LEDGER"
 class Workers:
     """Processes of :mod:`quorate.testing.torture.components`. A context manager that ends them."""
 
-    def __init__(self, url: str, directory: Path) -> None:
+    def __init__(self, url: str, directory: Path, database: PostgresServer | None = None) -> None:
+        self.database: Final = database
         self.ledger: Final = directory / "ledger"
         self.children: Final = [
             Child(f"worker-{number}", "quorate.testing.torture.components") for number in range(COUNT)
         ]
         self._url = url
+        # The variable is always set, so that the workers never use a database of the user.
+        store = "" if database is None else database.store_url()
+        self._environment = {LEDGER: str(self.ledger), "QUORATE_APP_STORE": store}
         self._log_path: Final = directory / "workers.log"
         self._log: IO[bytes] = self._log_path.open("ab")
 
@@ -32,9 +38,29 @@ class Workers:
         """Start a worker, unless it runs, and do not wait for it."""
         if not child.running:
             child.stop()
-            child.start(
-                {"url": self._url, "name": child.name}, environment={LEDGER: str(self.ledger)}, errors=self._log
-            )
+            child.start({"url": self._url, "name": child.name}, environment=self._environment, errors=self._log)
+
+    def disturb(self, child: Child, how: str) -> Callable[[], None]:
+        """Kill, stop or pause a worker, and return a function that brings it back.
+
+        Raises NodeFailed if the worker has ended by itself.
+        """
+        if child.process is not None and not child.running:
+            self.start(child)
+            raise NodeFailed(f"{child.name} has ended by itself; output of the workers: {self._log_tail()}")
+        if how == "pause" and child.running:
+            child.pause()
+        else:
+            child.stop(kill=how == "kill")
+
+        def end() -> None:
+            child.resume()
+            self.start(child)
+
+        return end
+
+    def _log_tail(self) -> str:
+        return self._log_path.read_bytes()[-2000:].decode(errors="replace")
 
     def __enter__(self) -> Workers:
         for child in self.children:
@@ -44,8 +70,7 @@ class Workers:
                 child.reply(START_SECONDS)
         except QuorateError as error:
             self.close()
-            output = self._log_path.read_bytes()[-2000:].decode(errors="replace")
-            raise NodeFailed(f"{error}; output of the workers: {output}") from None
+            raise NodeFailed(f"{error}; output of the workers: {self._log_tail()}") from None
         return self
 
     def close(self) -> None:

@@ -1,21 +1,17 @@
-"""Components: sums that workers keep in the cluster, and in a database that compares epochs."""
+"""Components: sums that workers keep in the app's store, and in a database that compares epochs."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import sqlite3
-import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from quorate.testing.torture.record import RecordedOperation
-from quorate.testing.torture.workloads.base import Problem, Settings, User, Workload
+from quorate.testing.torture.workloads.base import Problem, User
+from quorate.testing.torture.workloads.calls import AppWorkload
 from quorate.testing.torture.workloads.counters import check_sums
-
-if TYPE_CHECKING:  # the framework needs packages that the other workloads do not need
-    from quorate.app.sync import SyncRunning
 
 __all__ = ["Components"]
 
@@ -24,50 +20,29 @@ SELECT key, epoch, worker, MIN(number), MAX(number) FROM writes GROUP BY key, ep
 """
 
 
-class Components(Workload):
-    """Calls to the components in :mod:`quorate.testing.torture.components`, from this process."""
+class Components(AppWorkload):
+    """Increments of sums, directly and through nested calls."""
 
     name = "components"
     claim = "single activation: epochs grow, each epoch has one worker, every acknowledged call is counted once"
     users = 4
     KEYS: ClassVar = ("a", "b", "c")
-    TIMEOUTS: ClassVar = (10.0, 3.0, 0.5)
 
-    def __init__(self, settings: Settings) -> None:
-        super().__init__(settings)
-        self._lock = threading.Lock()
-        self._stack = contextlib.ExitStack()
-        self._running: SyncRunning | None = None
-        logging.getLogger("quorate.app").setLevel(logging.ERROR)  # lost workers are expected here
-
-    def _call(self, component: str, method: str, key: str, timeout: float) -> int:
-        """Call a component. All users share one connection, which the first call opens."""
-        from quorate.testing.torture import components
-
-        with self._lock:
-            if self._running is None:
-                self._running = self._stack.enter_context(components.app.connect_sync(self.settings.url))
-        reference: Any = getattr(components, component).at(key, timeout=timeout)
-        total: int = self._running.call(getattr(reference, method)())
-        return total
-
-    def act(self, user: User) -> None:
+    async def make_calls(self, user: User) -> None:
         """Increment a sum."""
-        component, key = user.random.choice(("Counted", "Ledger")), user.random.choice(self.KEYS)
-        timeout = user.random.choice(self.TIMEOUTS)
-        user.attempt(
-            self.name, f"{component}/{key}", "increment", 1, lambda: self._call(component, "add", key, timeout)
-        )
+        component, key = user.random.choice(("Counted", "Relay", "Ledger")), user.random.choice(self.KEYS)
+        await self.attempt(user, f"{component}/{key}", "increment", 1, self.at(component, key, user).add())
 
-    def finish(self, user: User) -> None:
+    async def read_back(self, user: User) -> None:
         """Read the final sums, and the order in which the workers wrote to the database."""
 
         def read(key: str, kind: str, operation: Callable[[], Any]) -> None:
             user.attempt(self.name, key, kind, None, operation, read=True)
 
-        with self._stack, contextlib.closing(sqlite3.connect(self.settings.ledger, timeout=30.0)) as ledger:
-            for key in self.KEYS:
-                read(f"Counted/{key}", "read", functools.partial(self._call, "Counted", "total", key, 30.0))
+        for key in self.KEYS:
+            for component in ("Counted", "Relay"):
+                await self.read_final(user, f"{component}/{key}", "read", self.at(component, key).total)
+        with contextlib.closing(sqlite3.connect(self.settings.ledger, timeout=30.0)) as ledger:
             for key, total in ledger.execute("SELECT key, total FROM ledger").fetchall():
                 read(f"Ledger/{key}", "read", functools.partial(int, total))
             read("writers", "writers", lambda: [list(row) for row in ledger.execute(WRITERS)])
