@@ -1,33 +1,35 @@
-"""Count the words of files in components that are spread over several processes, while some of these are killed.
+"""Count the words of files on several processes, kill some of these meanwhile, and check every count.
 
-Start four workers with a cluster in one terminal, and load them from another one in the same directory:
-
-    quorate app run examples.count_words:app --workers 4
     python examples/count_words.py README.md docs/guide/*.md
 
-Each word is a component with a count of its own, and each occurrence is a call. The load kills workers on its way:
-others take over their words, and calls under way are sent again. At the end the counts are compared with a count that
-was made in one process: each occurrence must have been counted once.
+This starts three nodes and three workers, with free ports and a temporary directory. Each word is a component with its
+own count, and each occurrence is a call. During the load, workers and the cluster's leader are killed: others take
+over, and the calls under way are sent again. At the end, every count must equal that of collections.Counter.
+
+With --url or QUORATE_URL, it uses that cluster and your workers, and kills only workers. Start them first:
+
+    quorate app run examples.count_words:app --workers 4
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import quorate
 import quorate.app as q
+from quorate.testing import ProcessCluster
 
-HERE = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
-"""The cluster that `quorate up` and `quorate app run` start by default."""
 AT_ONCE = 64
 """Calls under way at a time."""
 TIMEOUT = 60.0
@@ -58,8 +60,29 @@ class Word(q.Component[str]):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def load(words: list[str], kills: int) -> None:
-    """Send each word to its component, and kill a worker so many times."""
+@app.on("roll call")
+async def answer(_: None) -> None:
+    """Do nothing. A broadcast returns how many workers have received it."""
+
+
+@contextlib.asynccontextmanager
+async def start_workers(url: str, count: int) -> AsyncIterator[None]:
+    """Run workers of this file until the block ends. `quorate app run` replaces those that are killed."""
+    file = Path(__file__).resolve()
+    command = [sys.executable, "-m", "quorate", "app", "run", f"{file.stem}:app", f"--workers={count}", f"--url={url}"]
+    with subprocess.Popen(command, cwd=file.parent) as process:
+        try:
+            while await app.broadcast("roll call", None) < count:
+                if process.poll() is not None:
+                    raise quorate.NodeFailed("the workers did not start; their output says why")
+                await asyncio.sleep(0.1)
+            yield
+        finally:
+            process.terminate()
+
+
+async def load(words: list[str], kills: int, cluster: ProcessCluster | None) -> None:
+    """Send each word to its component, and kill workers and the leader of the cluster on the way."""
     kill_at = {len(words) * number // (kills + 1) for number in range(1, kills + 1)}
     source = iter(enumerate(words))
 
@@ -68,6 +91,10 @@ async def load(words: list[str], kills: int) -> None:
             if number in kill_at:
                 print(f"{number:,} words sent; killing the worker that counts {word!r}")
                 await Word.at(word, timeout=TIMEOUT).kill()
+            if cluster is not None and kills and number == len(words) // 2:
+                leader = await asyncio.to_thread(cluster.leader, TIMEOUT)
+                print(f"{number:,} words sent; killing node {leader}, the leader of the cluster")
+                cluster.kill(leader)
             await Word.at(word, timeout=TIMEOUT).add()
 
     await asyncio.gather(*(send() for _ in range(AT_ONCE)))
@@ -86,12 +113,22 @@ async def take(words: Iterable[str]) -> Counter[str]:
     return counts
 
 
-async def run(url: str, words: list[str], kills: int) -> int:
+async def run(url: str | None, words: list[str], kills: int, workers: int) -> int:
     expected = Counter(words)
-    async with app.connect(url):
-        await take(expected)  # what an interrupted run left
+    async with contextlib.AsyncExitStack() as stack:
+        cluster = None
+        if url:
+            await stack.enter_async_context(app.connect(url))
+            await take(expected)  # what an interrupted run left
+        else:
+            print(f"starting 3 nodes and {workers} workers")
+            for name in [name for name in os.environ if name.startswith("QUORATE_")]:
+                del os.environ[name]  # a secret or a store is meant for another cluster
+            cluster = stack.enter_context(ProcessCluster(3))
+            await stack.enter_async_context(app.connect(cluster.url))
+            await stack.enter_async_context(start_workers(cluster.url, workers))
         begun = time.perf_counter()
-        await load(words, kills)
+        await load(words, kills, cluster)
         seconds = time.perf_counter() - begun
         counts = await take(expected)
     print(f"{len(words):,} words in {seconds:.1f} s; the most frequent: {counts.most_common(3)}")
@@ -106,9 +143,15 @@ async def run(url: str, words: list[str], kills: int) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("file", type=Path, nargs="+")
-    parser.add_argument("--kills", type=int, default=2, help="how many workers to kill (default: 2)")
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL") or HERE)
+    parser.add_argument(
+        "--kills", type=int, default=2, help="how many workers to kill; 0 spares the leader too (default: 2)"
+    )
+    parser.add_argument("--url", default=os.environ.get("QUORATE_URL"), help="a cluster whose workers are running")
+    parser.add_argument("--workers", type=int, default=3, help="how many workers to start without a URL (default: 3)")
     options = parser.parse_args()
+    if options.workers < 2:
+        parser.error(f"invalid --workers {options.workers}: expected at least 2, so that one can take over")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
     words: list[str] = []
     try:
         for path in options.file:
@@ -116,10 +159,12 @@ def main() -> int:
     except OSError as error:
         raise SystemExit(f"{error.filename} cannot be read: {error.strerror}") from None
     try:
-        return asyncio.run(run(options.url, words, options.kills))
+        return asyncio.run(run(options.url, words, options.kills, options.workers))
     except quorate.QuorateError as error:
         print(f"not finished: {error}", file=sys.stderr)
         return 1
+    except KeyboardInterrupt:
+        return 130
 
 
 if __name__ == "__main__":
