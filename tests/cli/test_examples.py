@@ -14,6 +14,7 @@ import pytest
 import quorate
 from cli.running import PATIENCE, Command, until
 from cli.test_up import UP, start
+from quorate.testing import ProcessCluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 EVERY = "every line is there, once, and the content is the same"
@@ -118,6 +119,30 @@ def test_only_the_keys_of_a_killed_worker_move(tmp_path: Path) -> None:
 
 def test_each_order_is_processed_by_one_sharded_worker(tmp_path: Path) -> None:
     assert last_line_of("sharded_workers.py", "--customers", "20", folder=tmp_path) == "60 orders, each processed once"
+
+
+def check_bank(*arguments: str, url: str, folder: Path) -> None:
+    with example("bank.py", "--accounts", "5", "--transfers", "200", *arguments, url=url, folder=folder) as bank:
+        output, _ = bank.communicate(timeout=PATIENCE)
+    assert bank.returncode == 0, output
+    assert output.splitlines()[-1] == "all 5 balances are right, and add up to 50,000 cents as before"
+
+
+@pytest.mark.slow
+def test_bank_keeps_its_money(tmp_path: Path) -> None:
+    with ProcessCluster(1, durability="memory") as cluster:
+        check_bank(url=cluster.url, folder=tmp_path)
+
+
+@pytest.mark.slow
+def test_word_count_starts_its_own_cluster_and_kills_its_leader(tmp_path: Path) -> None:
+    with example("count_words.py", "--kills", "1", str(EXAMPLES.parent / "LICENSE"), url="", folder=tmp_path) as loader:
+        output, _ = loader.communicate(timeout=2 * PATIENCE)
+    assert loader.returncode == 0, output
+    assert "signal=SIGKILL" in output
+    assert "the leader of the cluster" in output
+    assert output.splitlines()[-1].endswith("different words, each occurrence counted once")
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow

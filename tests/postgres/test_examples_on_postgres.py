@@ -1,0 +1,24 @@
+"""The bank example and the bank's torture, with their state in PostgreSQL."""
+
+import json
+import subprocess
+
+import pytest
+
+from cli.running import QUORATE
+from cli.test_examples import check_bank
+
+
+@pytest.mark.slow
+def test_bank_keeps_its_money(url, postgres, tmp_path):
+    check_bank("--store", postgres.store_url("bank_example"), url=url, folder=tmp_path)
+    assert postgres.sql("SELECT count(*) > 0 FROM pg_tables WHERE schemaname = 'bank_example'") == "t"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_torture_kills_the_database():
+    options = "--json --store postgres --workloads pipelined_bank --faults database --minutes 0.12 --seed 31"
+    report = json.loads(subprocess.run([*QUORATE, "torture", *options.split()], stdout=subprocess.PIPE).stdout)
+    assert report["problems"] == []
+    assert [fault["kind"] for fault in report["faults"]] == ["database"]
