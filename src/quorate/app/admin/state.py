@@ -186,11 +186,14 @@ class Inspector:
         last = None if after is None else _decode_cursor(after, Row)
         position = ("", "") if last is None else (last.kind, last.component)
         rows: list[Row] = []
-        for kind in sorted(kinds):
+        for kind in sorted(kinds, reverse=True):  # a message that is being set aside is read twice, and never missed
+            part: list[Row] = []
             for component in components:
-                if (kind, component) >= position and len(rows) <= limit:
+                if (kind, component) >= position and len(part) <= limit:
                     start = last if (kind, component) == position else None
-                    rows += await self._reader.entries(component, kind, address, start, limit + 1 - len(rows))
+                    part += await self._reader.entries(component, kind, address, start, limit + 1 - len(part))
+            names = {row.name for row in part}
+            rows = part + [row for row in rows if row.name not in names]
         cursor = _encode_cursor(msgspec.structs.replace(rows[limit - 1], value=None)) if len(rows) > limit else None
         return rows[:limit], cursor
 
