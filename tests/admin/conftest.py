@@ -1,6 +1,7 @@
 """A worker of the bank in a thread, and the command line beside it."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
@@ -29,7 +30,8 @@ class Shell:
     def run(self, command, *arguments, code=0, input=None):
         timeout = [] if "--timeout" in command else ["--timeout=30"]
         words = ["app", *command.split(), *timeout, *arguments]
-        result = CliRunner().invoke(main, words, input, {"QUORATE_URL": self.url}, catch_exceptions=False)
+        with ThreadPoolExecutor() as pool:  # Playwright runs an event loop in the thread of its test
+            result = pool.submit(CliRunner().invoke, main, words, input, {"QUORATE_URL": self.url}, False).result()
         assert code in (None, result.exit_code), result.output
         return result
 
@@ -62,7 +64,7 @@ def store(request):
 
 @pytest.fixture
 def worker(url, store):
-    with SyncRunning(bank.app.run(url, name="w1", store=store)) as running:
+    with SyncRunning(lambda: bank.app.run(url, name="w1", store=store)) as running:
         yield running
 
 

@@ -70,6 +70,7 @@ def test_active_and_broken_keys_follow_changes(worker, shell):
 
 
 @on_every_store
+@pytest.mark.slow
 def test_items_are_set_and_deleted(worker, shell):
     large = "x" * 400_000  # three of them exceed one answer of a worker
     for item in ("a", "ab", "b"):
@@ -117,6 +118,7 @@ def test_change_that_gets_no_turn_never_happens(worker, shell):
     assert worker.call(Account.at("anna").balance()) == 1
 
 
+@pytest.mark.slow
 def test_changes_fail_no_concurrent_call(worker, shell):
     def credit():
         for _ in range(40):
@@ -132,7 +134,7 @@ def test_changes_fail_no_concurrent_call(worker, shell):
 
 @on_every_store
 def test_state_is_read_without_a_worker(url, store, shell):
-    with SyncRunning(bank.app.run(url, store=store)) as worker:
+    with SyncRunning(lambda: bank.app.run(url, store=store)) as worker:
         worker.call(Account.at("anna").credit(5))
     assert shell.json("state get bank Account anna", "--store", store)["value"] == 5
     if store != "cluster":
@@ -142,7 +144,7 @@ def test_state_is_read_without_a_worker(url, store, shell):
 
 def test_older_owner_is_named(url, shell, monkeypatch):
     monkeypatch.setattr(running, "FORMAT", 1)
-    with SyncRunning(bank.app.run(url, name="old")):
+    with SyncRunning(lambda: bank.app.run(url, name="old")):
         assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
 
 
