@@ -42,3 +42,9 @@ def shared_cluster(deployments: Deployments) -> Callable[[str], Cluster]:
 def service_url(request: pytest.FixtureRequest, deployments: Deployments) -> str:
     """The URL of each service in each set-up that allows writes, with a namespace that no other test uses."""
     return deployments.new(*request.param).url
+
+
+@pytest.fixture(params=SERVICES)
+def plain_url(request: pytest.FixtureRequest, deployments: Deployments) -> str:
+    """The same without the set-ups, for tests that concern only the client's process."""
+    return deployments.new(request.param, "plain").url

@@ -17,16 +17,17 @@ def client(service_url: str) -> Iterator[quorate.Client]:
 
 
 def test_keys(client: quorate.Client) -> None:
+    foreign = [row.key for row in client.range()]
     first = client.put("config/rate", b"1")
     second = client.put("config/rate", b"2")
     assert second > first
     row = client.get("config/rate")
     assert row is not None
     assert (row.value, row.create_revision, row.mod_revision, row.version) == (b"2", first, second, 2)
-    assert [row.key for row in client.range()] == [b"config/rate"]
+    assert [row.key for row in client.range()] == sorted([*foreign, b"config/rate"])
     assert client.delete("config/rate")
     assert not client.delete("config/rate")
-    assert client.range() == []
+    assert [row.key for row in client.range()] == foreign
 
 
 def test_lock_excludes_others_and_its_tokens_increase(client: quorate.Client) -> None:

@@ -16,8 +16,8 @@ LOST = ConnectionLost("the answer was lost on purpose")
 
 
 @pytest.fixture
-def client(service_url: str) -> Iterator[quorate.Client]:
-    with quorate.connect(service_url, timeout=30) as client:
+def client(plain_url: str) -> Iterator[quorate.Client]:
+    with quorate.connect(plain_url, timeout=30) as client:
         client.put("ready", b"")
         yield client
 
@@ -47,8 +47,8 @@ def lose_next_answer(client: quorate.Client) -> None:
     real = replace_next_commit(client, commit)
 
 
-def test_completed_transaction_is_not_repeated(client: quorate.Client, service_url: str) -> None:
-    with quorate.connect(service_url) as other:
+def test_completed_transaction_is_not_repeated(client: quorate.Client, plain_url: str) -> None:
+    with quorate.connect(plain_url) as other:
         for count in range(1, 4):
             lose_next_answer(client)
             with client.lock("x", lease=10, timeout=5) as lock:
@@ -65,7 +65,7 @@ def test_transaction_that_never_arrived_is_sent_again(client: quorate.Client) ->
     assert client.increment("count") == 2
 
 
-def test_late_transaction_has_no_effect(client: quorate.Client, service_url: str) -> None:
+def test_late_transaction_has_no_effect(client: quorate.Client, plain_url: str) -> None:
     late = []
 
     def hold(*arguments: Any) -> Reply[Any]:
@@ -73,7 +73,7 @@ def test_late_transaction_has_no_effect(client: quorate.Client, service_url: str
         other.put("place", b"taken")
         return failed(LOST)
 
-    with quorate.connect(service_url) as other:
+    with quorate.connect(plain_url) as other:
         real = replace_next_commit(client, hold)
         reply = client.transaction().when(op.missing("place")).then(op.put("place", b"mine")).commit()
         assert not reply.succeeded

@@ -21,13 +21,13 @@ def run(program: str, *arguments: str) -> str:
     return done.stdout
 
 
-def test_forked_worker_continues_with_the_settings_of_its_parent(service_url: str) -> None:
-    run(FORKED, service_url)
+def test_forked_worker_continues_with_the_settings_of_its_parent(plain_url: str) -> None:
+    run(FORKED, plain_url)
 
 
-def test_other_greenlets_run_while_one_waits_for_a_lock(service_url: str) -> None:
+def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:
     pytest.importorskip("gevent")
-    report = json.loads(run(GREEN, service_url, "remote"))
+    report = json.loads(run(GREEN, plain_url, "remote"))
     assert report["lock"][0] == 1
     for name in ("lock", "on_lost", "watch", "waits", "asyncio"):
         assert report[name][1] > 2, f"no other greenlet ran during {name}"

@@ -16,7 +16,6 @@ import pytest
 import quorate
 import quorate.aio
 from quorate.backends.connect import backend_of
-from quorate.backends.urls import parse_service_url
 from quorate.errors import LockLost, NotHappened, Rejected, Unsupported
 from quorate.store.views import EventKind
 from recipes.waiting import ThreadCall, until
@@ -106,15 +105,15 @@ def test_watch_reports_changes_in_order(client: quorate.Client) -> None:
         assert (deleted.kind, deleted.key) == (EventKind.DELETE, b"config/3")
 
 
-def test_commands_accept_the_url_of_a_service(service_url: str) -> None:
+def test_commands_accept_the_url_of_a_service(plain_url: str) -> None:
     def run(*arguments: str) -> str:
-        command = [sys.executable, "-m", "quorate", *arguments, "--url", service_url]
+        command = [sys.executable, "-m", "quorate", *arguments, "--url", plain_url]
         return subprocess.run(command, capture_output=True, text=True, check=True, timeout=100).stdout
 
     run("put", "k", "v")
     assert run("get", "k") == "v"
     assert json.loads(run("status", "--json"))["connected"]
-    command = [sys.executable, "-m", "quorate", "lock", "--url", service_url, "x", "--", "echo", "inside"]
+    command = [sys.executable, "-m", "quorate", "lock", "--url", plain_url, "x", "--", "echo", "inside"]
     assert subprocess.run(command, capture_output=True, text=True, check=True, timeout=100).stdout == "inside\n"
 
 
@@ -124,22 +123,23 @@ def test_unsupported_operations_are_refused(client: quorate.Client) -> None:
             call()
 
 
-def test_dropped_client_ends_its_threads_and_sessions(service_url: str, client: quorate.Client) -> None:
+def test_dropped_client_ends_its_threads_and_sessions(plain_url: str) -> None:
     def use() -> None:
-        dropped = quorate.connect(service_url, timeout=30)
+        dropped = quorate.connect(plain_url, timeout=30)
         dropped.group("workers").join("forgotten")
         dropped.watch("k").next(0.01)
 
-    client.put("k", b"")
-    before = threading.active_count()
-    use()
-    until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
-    until(lambda: not client.group("workers").members(), 30)
+    with quorate.connect(plain_url, timeout=30) as client:
+        client.put("k", b"")
+        before = threading.active_count()
+        use()
+        until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
+        until(lambda: not client.group("workers").members(), 30)
 
 
-def test_threads_end_when_a_service_with_open_sessions_is_closed(service_url: str) -> None:
+def test_threads_end_when_a_service_with_open_sessions_is_closed(plain_url: str) -> None:
     """The garbage collector may finalize the parts of a dropped client in any order."""
-    backend = backend_of(parse_service_url(service_url))
+    backend = backend_of(parse_plain_url(plain_url))
     before = set(threading.enumerate())
     session = backend.service.open(20.0, "test", lambda what: None).wait(30)
     session.watch(b"a", b"b", 0, SimpleNamespace(reset=print, changed=print, ended=print))

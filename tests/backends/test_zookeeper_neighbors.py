@@ -8,7 +8,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 import quorate
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate.backends.zookeeper_names import generation_of
-from quorate.errors import AccessDenied
+from quorate.errors import AccessDenied, Compacted
 from quorate.store.views import EventKind
 
 PRIVATE = [make_digest_acl("other", "secret", all=True)]
@@ -65,6 +65,15 @@ def test_watch_follows_directories_that_come_and_go(deployment, client, kazoo):
             assert watch.next(PATIENCE).kind is EventKind.PUT
             kazoo.delete(f"/{deployment.prefix}/{directory}", recursive=True)
             assert watch.next(PATIENCE).kind is EventKind.DELETE
+
+
+def test_deletion_is_not_missed_when_its_directory_is_gone_too(deployment, client, kazoo):
+    """ZooKeeper removes empty directories once a minute. A holder then did not notice a forced release."""
+    revision = client.put("a/b/key", b"")
+    kazoo.delete(f"/{deployment.prefix}/a", recursive=True)
+    client.wait_ready()
+    with pytest.raises(Compacted):
+        client.watch("a/b/", prefix=True, revision=revision).next(0.5)
 
 
 def test_protected_holder_is_not_overlooked(deployment, client):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from typing import TYPE_CHECKING, Any, final
 
@@ -132,6 +133,7 @@ class Watch:
                 self._names.pop(path, None)
                 if (yield self._session.call("exists_async", path, watch=self._session.handle_event)):
                     self._unread.add(path)
+                self._since = max(self._since, (yield from self._absent_since(path)))
         else:
             self._since = max(self._since, stat.pzxid if key is None else stat.mzxid)
             if key is None:
@@ -140,6 +142,15 @@ class Watch:
                 self._rows[key] = row_of(key, content, stat, None)
         if key is not None and self._changed is not None:
             self._changed.add(key)
+
+    def _absent_since(self, path: str) -> Flow[int]:
+        """Return a revision since which a node has been absent. Its directories may have been deleted with it."""
+        stat = None
+        with contextlib.suppress(AccessDenied):
+            while stat is None:
+                path = path.rpartition("/")[0]
+                stat = yield self._session.call("exists_async", path or "/")
+        return int(self._session.client.last_zxid if stat is None else stat.pzxid)
 
     def _store_children(self, path: str, names: set[str]) -> None:
         """Follow the new children of a directory. Deleted ones are reported by their own watches."""
@@ -175,14 +186,10 @@ class Watch:
         try:
             value, stat = yield self._request(path)
         except NoNodeError:
-            exists = session.call("exists_async", path, watch=session.handle_event)  # reports its creation
-            parent = session.call("exists_async", path.rpartition("/")[0] or "/")
-            there = yield exists
-            above = yield parent
-            if there is not None:  # it was created in between
-                self._stale = True
+            if (yield session.call("exists_async", path, watch=session.handle_event)):  # it reports the creation
+                self._stale = True  # it was created in between
                 return
-            self._rows, since = {}, session.client.last_zxid if above is None else above.pzxid
+            self._rows, since = {}, (yield from self._absent_since(path))
         else:
             self._rows, since = {key: row_of(key, value, stat, None)}, stat.mzxid
         if not self.stopped and not self._unread:
