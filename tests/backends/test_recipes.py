@@ -139,7 +139,7 @@ def test_dropped_client_ends_its_threads_and_sessions(plain_url: str) -> None:
 
 def test_threads_end_when_a_service_with_open_sessions_is_closed(plain_url: str) -> None:
     """The garbage collector may finalize the parts of a dropped client in any order."""
-    backend = backend_of(parse_plain_url(plain_url))
+    backend = backend_of(parse_service_url(plain_url))
     before = set(threading.enumerate())
     session = backend.service.open(20.0, "test", lambda what: None).wait(30)
     session.watch(b"a", b"b", 0, SimpleNamespace(reset=print, changed=print, ended=print))

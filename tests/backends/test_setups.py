@@ -93,6 +93,21 @@ def test_concurrent_watches_get_their_own_events(service_url):
         assert [int(call.result().value) for call in calls] == list(range(8))
 
 
+def test_new_watch_of_an_absent_key_ignores_its_neighbors(plain_url, monkeypatch):
+    with connect(plain_url) as client:
+        barrier = client._core.backend.barrier
+
+        def write_after_barrier(timeout):
+            revision = yield from barrier(timeout)
+            client.put("neighbor", b"")
+            return revision
+
+        monkeypatch.setattr(client._core.backend, "barrier", write_after_barrier)
+        with client.watch("key") as watch:
+            client.put("key", b"value")
+            assert watch.next(PATIENCE).kind is EventKind.PUT
+
+
 def test_queue(service_url):
     with connect(service_url) as client:
         client.queue("jobs").put(b"first")

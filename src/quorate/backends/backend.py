@@ -479,7 +479,9 @@ class ServiceBackend:
         mirror = self._mirrors.get((start, end, permits), (None, None))[0]
         if mirror is None or mirror.over:
             session: Session = yield from self._asked(settled, max(timeout, FOLLOW_SECONDS))
-            mirror = self._follow(session, start, end, after, permits)
+            # A watch that begins now does not wait, and must not get a deletion for a key that may never have existed.
+            is_new = not timeout and self.capabilities.watch == "latest"
+            mirror = self._follow(session, start, end, 0 if is_new else after, permits)
         is_loading = self.service.page_rows and self.reachable
         yield mirror.ready.within(max(timeout, LOAD_SECONDS if is_loading else FOLLOW_SECONDS))
         found: Events = yield mirror.ask(after, timeout)
