@@ -1,19 +1,20 @@
 """What extensions add to the cheapest call of a component: `python bench/app_extensions.py`.
 
-Counts the instructions of the caller and the worker together with Valgrind, so the machine need not be quiet. The
-calls go through a socket, and the kernel's share is not counted. A short run is subtracted from a long one, which
-removes the start. With --before PYTHON, another installation of Quorate makes the plain call too.
+Each variant is a process with a caller and a worker, which talk through a socket. The processes take short turns, and
+the result is the median ratio of their processor times, so the machine need not be quiet.
+
+With --before PYTHON, another installation of Quorate makes the plain call too.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
-import re
-import shutil
+import contextlib
+import statistics
 import subprocess
 import sys
+import time
 from fractions import Fraction
 from typing import Any
 
@@ -23,6 +24,8 @@ import quorate.app as q
 VARIANTS = ("plain", "unused", "metrics", "middleware")
 """In "unused", the app declares a codec, an error and a lifespan that the call does not need."""
 OUTSTANDING = 64
+CALLS = 5 * OUTSTANDING
+"""In one turn."""
 
 app = q.App("bench")
 
@@ -38,7 +41,8 @@ async def pass_on(call: q.CallInfo, proceed: q.Proceed) -> Any:
     return await proceed()
 
 
-async def make_calls(variant: str, rounds: int) -> None:
+async def make_calls(variant: str) -> None:
+    """Take a turn for each line of the input, and print the seconds of a call."""
     if variant == "unused":
         app.codec(Fraction, encode=str, decode=Fraction)
         app.error(LookupError)
@@ -49,27 +53,19 @@ async def make_calls(variant: str, rounds: int) -> None:
         app.middleware(pass_on)
 
     async def call(key: str) -> None:
-        for _ in range(rounds):
+        for _ in range(CALLS // OUTSTANDING):
             await Echo.at(key, timeout=600.0).echo(b"x" * 100)
 
     async with quorate.aio.local() as client, app.run(client, ttl=600.0), app.connect(client):
-        await asyncio.gather(*(call(str(number)) for number in range(OUTSTANDING)))
+        while sys.stdin.readline():
+            started = time.thread_time()
+            await asyncio.gather(*(call(str(number)) for number in range(OUTSTANDING)))
+            print((time.thread_time() - started) / CALLS, flush=True)
 
 
-def count_instructions(python: str, variant: str, rounds: int) -> int:
-    valgrind = [
-        "valgrind",
-        "--tool=cachegrind",
-        "--cache-sim=no",
-        "--cachegrind-out-file=/dev/null",
-        "--fair-sched=yes",
-    ]
-    command = [*valgrind, python, __file__, "--child", f"--rounds={rounds}", variant]
-    report = subprocess.run(command, env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, text=True)
-    match = re.search(r"I\s+refs:\s+([\d,]+)", report.stderr)
-    if report.returncode or match is None:
-        sys.exit(report.stderr)
-    return int(match[1].replace(",", ""))
+def take_turn(process: Any) -> float:
+    print(file=process.stdin, flush=True)
+    return float(process.stdout.readline())
 
 
 def main() -> None:
@@ -82,19 +78,22 @@ def main() -> None:
     if not set(options.variants) <= set(VARIANTS):
         parser.error(f"unknown variant: expected {', '.join(VARIANTS)}")
     if options.child:
-        asyncio.run(make_calls(options.variants[0], options.rounds))
+        asyncio.run(make_calls(options.variants[0]))
         return
-    if shutil.which("valgrind") is None:
-        sys.exit("this benchmark needs valgrind")
     runs = [(variant, sys.executable, variant) for variant in options.variants]
     runs += [("before", options.before, "plain")] if options.before else []
-    print("| variant | instructions per call | ratio |\n|---|---:|---:|")
-    costs = []
-    for name, python, variant in runs:
-        subprocess.run([python, __file__, "--child", "--rounds=1", variant], check=True)  # writes the bytecode
-        short, long = (count_instructions(python, variant, rounds) for rounds in (1, 1 + options.rounds))
-        costs.append((long - short) / options.rounds / OUTSTANDING)
-        print(f"| {name} | {costs[-1]:,.0f} | {costs[-1] / costs[0]:.3f} |", flush=True)
+    with contextlib.ExitStack() as stack:
+        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        processes = [
+            stack.enter_context(subprocess.Popen([python, __file__, "--child", variant], **pipes))
+            for _, python, variant in runs
+        ]
+        rounds = [list(map(take_turn, processes)) for _ in range(options.rounds)]
+    print("| variant | processor time of a call | ratio |\n|---|---:|---:|")
+    for index, (name, _, _) in enumerate(runs):
+        seconds = statistics.median(times[index] for times in rounds)
+        ratio = statistics.median(times[index] / times[0] for times in rounds)
+        print(f"| {name} | {seconds * 1e6:.1f} µs | {ratio:.3f} |")
 
 
 if __name__ == "__main__":
