@@ -402,7 +402,10 @@ class App:
     def _nearest(self) -> Running:
         """Return the newest running app in this thread's event loop, or else the newest of all."""
         loop = asyncio._get_running_loop()
-        return next((running for running in reversed(self._running) if running.runtime.loop is loop), self._running[-1])
+        for running in reversed(self._running):
+            if running.runtime.loop is loop:
+                return running
+        return self._running[-1]
 
     def __repr__(self) -> str:
         return f"<App {self.name}: {', '.join(self.definitions) or 'no components'}>"

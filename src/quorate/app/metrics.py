@@ -11,6 +11,7 @@ import weakref
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from time import perf_counter
 from typing import Any, Final, final
 
@@ -59,13 +60,11 @@ class CallStatistics(Observer):
 
     def invoke(self, call: CallInfo) -> Finish:
         """See :class:`Observer`."""
-        started = perf_counter()
+        return partial(self._finish, call, perf_counter())
 
-        def finish(error: BaseException | None) -> None:
-            outcome = "ok" if error is None else outcome_of(error)
-            self.calls[call.component, call.method, outcome].add(perf_counter() - started)
-
-        return finish
+    def _finish(self, call: CallInfo, started: float, error: BaseException | None) -> None:
+        outcome = "ok" if error is None else outcome_of(error)
+        self.calls[call.component, call.method, outcome].add(perf_counter() - started)
 
     def commit(self, component: str) -> Finish:
         """See :class:`Observer`."""

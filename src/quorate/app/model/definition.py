@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 
 import msgspec
 
-from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.clock import FOREVER_SECONDS, Duration, to_seconds
 from quorate.app.model.codec import custom_classes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
@@ -176,9 +176,9 @@ class Definition:
             runtime = context.runtime
         else:
             runtime = self.app.runtime()
-        return runtime.reference(
-            self, data, slot, to_seconds(timeout, "timeout", may_be_infinite=True), idempotency_key
-        )
+        if type(timeout) is not float or not 0.0 <= timeout < FOREVER_SECONDS:  # most calls skip the conversion
+            timeout = to_seconds(timeout, "timeout", may_be_infinite=True)
+        return runtime.reference(self, data, slot, timeout, idempotency_key)
 
 
 def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:

@@ -74,10 +74,13 @@ class Extensions:
         self.exceptions: Final = Exceptions(self.codec)
         self.middleware: Final[list[Middleware]] = []
         self.observers: Final[list[Observer]] = []
+        self.injectors: Final[list[Observer]] = []
+        """The observers that add headers. Without one, outgoing calls need no extra work."""
 
     def add_observer(self, observer: Observer) -> None:
         """Add an observer, or replace the one of the same class."""
         self.observers[:] = [*(other for other in self.observers if type(other) is not type(observer)), observer]
+        self.injectors[:] = [other for other in self.observers if type(other).inject is not Observer.inject]
 
     def around(self, call: CallInfo, proceed: Proceed) -> Awaitable[Any]:
         """Run user code inside all middleware. The first one that was declared is the outermost."""
@@ -87,7 +90,11 @@ class Extensions:
 
     def observe(self, call: CallInfo) -> list[Finish]:
         """Tell the observers that an invocation begins."""
-        return [finish for observer in self.observers if (finish := observer.invoke(call)) is not None]
+        finishes = []
+        for observer in self.observers:  # a comprehension costs a call of its own before Python 3.12
+            if (finish := observer.invoke(call)) is not None:
+                finishes.append(finish)  # noqa: PERF401
+        return finishes
 
     def count(self, event: str, component: str) -> None:
         """See :class:`Observer`."""
@@ -102,6 +109,6 @@ class Extensions:
     def outgoing_headers(self) -> dict[str, str] | None:
         """Return the headers for a call or message of the current context."""
         headers = dict(current_headers.get() or ())
-        for observer in self.observers:
+        for observer in self.injectors:
             observer.inject(headers)
         return headers or None
