@@ -133,8 +133,12 @@ def test_large_writes_of_one_client_do_not_delay_other_clients() -> None:
             for id in write(4):
                 assert large.answer(id).outcome == DONE
             assert count(leader, "yielded") == 0, "a single client is not delayed"
-            waiting = write(4)
-            while waiting:
-                assert other.answer(other.ask(Kind.PROPOSE, commands.put("other", b""))).outcome == DONE
-                assert large.answer(waiting.pop(0)).outcome == DONE
-            assert count(leader, "yielded") > 0
+
+            def has_yielded() -> bool:
+                """The node yields only if the other request arrives while a large write is on its way."""
+                for id in write(4):
+                    assert is_served(other)
+                    assert large.answer(id).outcome == DONE
+                return count(leader, "yielded") > 0
+
+            until(has_yielded, 60)
