@@ -23,7 +23,8 @@ enum query_what {
     QUERY_ACQUISITION = 5, /* u64 session, u64 acquisition */
     QUERY_PERMIT = 6,      /* u32 limit, name */
     QUERY_CLIENTS = 7,     /* u32 limit: the clients that use most of what one client may use */
-    QUERY_BACKUP = 8       /* u64 offset: the next piece of a snapshot of the store; 0 begins one */
+    QUERY_BACKUP = 8,      /* u64 offset: the next piece of a snapshot of the store; 0 begins one */
+    QUERY_PERMIT_NAMES = 9 /* u32 limit (0: none), start, end: the permits that have a holder or a waiter */
 };
 
 enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTER_ID = 16, ASK_HEAD = 13 };

@@ -16,6 +16,7 @@ from node.clusters import Cluster, until
 from node.secret_files import quorate_secret
 from quorate import op
 from quorate.client._client import NativeClient
+from quorate.client.flow import run
 from quorate.engine._engine import Secret
 from quorate.engine.messages import Kind
 from quorate.errors import AccessDenied, RequestTimeout
@@ -201,3 +202,20 @@ def test_client_with_a_revoked_grant_is_disconnected_and_refused(tmp_path: Path)
 
         with pytest.raises(AccessDenied, match="this grant was revoked"):
             until(put)
+
+
+def test_names_of_held_locks_are_listed_within_the_grant(client: Callable[[str], quorate.Client]) -> None:
+    billing = client("billing")
+    backend = billing._core.backend
+    names = [b"billing/listed/%04d" % number for number in range(2100)]  # more than one answer covers
+    with billing.session(600) as session:
+        own = {"session": session._client_session.session}
+        acquires = [commands.acquire(name, acquisition=number, **own) for number, name in enumerate(names, 1)]
+        releases = [commands.release(acquisition=number, **own) for number in range(2, len(names) - 1)]
+        run(backend.write_many(acquires + releases, 60, session._client_session))
+        held = [names[0], *names[-2:]]
+        assert run(backend.permit_names(names[0], b"billing/listed0", 0, 60)) == held
+        assert run(backend.permit_names(names[0], b"billing/listed0", 2, 60)) == held[:2]
+        assert run(backend.permit_names(names[1], names[-1], 9, 60)) == held[1:2]
+        with pytest.raises(AccessDenied):
+            run(backend.permit_names(b"", b"", 1, 60))

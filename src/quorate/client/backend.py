@@ -178,6 +178,9 @@ class Backend(Protocol):
     def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:
         """Describe a lock, semaphore or election, with at most ``limit`` of its holders and waiters."""
 
+    def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
+        """Return the first ``limit`` names (0: all) with start <= name < end that have a holder or a waiter."""
+
     def acquisition(self, session: int, acquisition: int, timeout: float) -> Flow[Acquisition | None]:
         """Describe an acquisition; None if it is over."""
 

@@ -355,6 +355,21 @@ class NativeBackend:
         body = messages.permit_query(name, limit=limit)
         return (yield from self._read(Kind.QUERY, body, lambda data: _store.decode_permit(data, name), timeout))[1]
 
+    def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
+        """See :class:`~quorate.client.backend.Backend`."""
+        deadline = time.monotonic() + timeout
+        names: list[bytes] = []
+        while True:
+            body = messages.permit_names_query(start, end, limit and limit - len(names))
+            left = deadline - time.monotonic()
+            try:
+                page, start = yield from self._read(Kind.QUERY, body, messages.decode_permit_names, left)
+            except InvalidArgument:
+                raise Unsupported("the leader runs an older version, which cannot list locks; upgrade it") from None
+            names += page
+            if not start or 0 < limit <= len(names):
+                return names
+
     def acquisition(self, session: int, acquisition: int, timeout: float) -> Flow[Acquisition | None]:
         """See :class:`~quorate.client.backend.Backend`."""
         body = messages.acquisition_query(session, acquisition)

@@ -27,10 +27,12 @@ __all__ = [
     "decode_clients",
     "decode_count",
     "decode_key",
+    "decode_permit_names",
     "decode_range",
     "decode_status",
     "decode_watch",
     "key_query",
+    "permit_names_query",
     "permit_query",
     "prefix_end",
     "range_query",
@@ -126,6 +128,11 @@ def clients_query(limit: int) -> bytes:
 def backup_query(offset: int, *, min_revision: int = 0) -> bytes:
     """Read the next piece of a snapshot of the store. Offset 0 begins one, once the node has ``min_revision``."""
     return _query(8, True, min_revision) + struct.pack("<Q", offset)
+
+
+def permit_names_query(start: bytes, end: bytes, limit: int) -> bytes:
+    """Read the names in a range that have a holder or a waiter, at most ``limit`` (0: all that one answer covers)."""
+    return _query(9, False, 0) + struct.pack("<I", limit) + _name(start) + _name(end)
 
 
 def watch_request(
@@ -246,6 +253,13 @@ def decode_clients(data: bytes) -> list[ClientUse]:
     cursor = _Cursor(data)
     _, count = cursor.take("<QI")
     return [ClientUse(cursor.bytes("<H"), *cursor.take("<QQQ")) for _ in range(count)]
+
+
+def decode_permit_names(data: bytes) -> tuple[list[bytes], bytes]:
+    """Return the names, and the start of the next query; that is empty at the end of the range."""
+    cursor = _Cursor(data)
+    _, count = cursor.take("<QI")
+    return [cursor.bytes("<H") for _ in range(count)], cursor.bytes("<H")
 
 
 def decode_watch(data: bytes) -> WatchAnswer:

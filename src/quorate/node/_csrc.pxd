@@ -19,6 +19,7 @@ cdef extern from "request.h" nogil:
         QUERY_PERMIT
         QUERY_CLIENTS
         QUERY_BACKUP
+        QUERY_PERMIT_NAMES
     ctypedef struct ask_frame:
         uint64_t id
         uint32_t patience_ms

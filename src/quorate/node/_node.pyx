@@ -189,6 +189,7 @@ from quorate.store._store cimport (
     read_count,
     read_key,
     read_permit,
+    read_permit_names,
     read_range,
     read_session,
     reader_new,

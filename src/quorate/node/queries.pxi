@@ -23,6 +23,7 @@ cdef enum:
     EVENT_SCAN_COST = 48            # of one event, in these bytes
     WAITERS_PER_SWEEP = 1024
     RESULT_BYTES_MAX = 33550336     # a frame with an answer has room for more
+    PERMITS_SCANNED_MAX = 2048      # by one request for their names
     CLIENTS_PER_ANSWER = 1000
     CLIENT_RANK_COST = 64           # of one client, in bytes of answers
 
@@ -87,6 +88,9 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
         short = read_count(version, decoded.start, decoded.end, out) < 0
         if not short:
             loop.queries.produced += load_le64(out.bytes + 8)  # counting visits the leaves
+    elif decoded.what == QUERY_PERMIT_NAMES:
+        short = read_permit_names(version, decoded.start, decoded.end, decoded.limit, PERMITS_SCANNED_MAX, out) < 0
+        loop.queries.produced += PERMITS_SCANNED_MAX * EVENT_SCAN_COST
     elif decoded.what == QUERY_SESSION:
         short = read_session(version, decoded.session, out) < 0
     elif decoded.what == QUERY_ACQUISITION:

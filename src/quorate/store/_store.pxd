@@ -515,6 +515,10 @@ cdef int read_acquisition(
 # u64 revision, u8 whether the permit is defined, u32 and the row of PERMITS, u32 count and u32 and row of QUEUE each:
 # holders, then waiters, at most `limit`.
 cdef int read_permit(const tree_version *version, view name, uint32_t limit, sink *out) noexcept nogil
+# u64 revision, u32 count, the names that have a holder or a waiter, and the name at which to continue (empty: none is left).
+cdef int read_permit_names(
+    const tree_version *version, view start, view end, uint32_t limit, uint32_t scanned_most, sink *out
+) noexcept nogil
 
 # reader.pxi: reads as objects, for any thread of this process
 

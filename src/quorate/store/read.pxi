@@ -37,6 +37,10 @@ cdef int read_key(const tree_version *version, view key, sink *out) noexcept nog
     return put_row(out, row) if row != NULL else 0
 
 
+cdef inline int put_row_name(sink *out, const item *row) noexcept nogil:
+    return -1 if sink_u16(out, row.key_length) < 0 else sink_put(out, item_key(row), row.key_length)
+
+
 cdef int read_range(
     const tree_version *version, view start, view end, uint32_t limit, bint keys_only, uint64_t bytes_most, sink *out
 ) noexcept nogil:
@@ -64,7 +68,7 @@ cdef int read_range(
         if not keys_only:
             if put_row(out, row) < 0:
                 return -1
-        elif sink_u16(out, row.key_length) < 0 or sink_put(out, item_key(row), row.key_length) < 0:
+        elif put_row_name(out, row) < 0:
             return -1
         count += 1
         tree_next(&cursor)
@@ -153,6 +157,33 @@ cdef int read_permit(const tree_version *version, view name, uint32_t limit, sin
         tree_next(&cursor)
     store_le32(out.bytes + count_offset, count)
     return 0
+
+
+cdef int read_permit_names(
+    const tree_version *version, view start, view end, uint32_t limit, uint32_t scanned_most, sink *out
+) noexcept nogil:
+    cdef tree_cursor cursor
+    cdef const item *row
+    cdef Permit permit
+    cdef uint32_t count = 0, scanned = 0
+    cdef size_t count_offset = out.length + 8
+    if sink_u64(out, version.revision) < 0 or sink_u32(out, 0) < 0:
+        return -1
+    tree_seek(&cursor, version.roots[<int> PERMITS], start.bytes, start.length)
+    while True:
+        row = tree_at(&cursor)
+        if row == NULL or (end.length and tree_compare(item_key(row), row.key_length, end.bytes, end.length) >= 0):
+            return sink_u16(out, 0)
+        if (limit and count == limit) or scanned == scanned_most:
+            return put_row_name(out, row)
+        permit_load(row, &permit)
+        if permit.holders or permit.waiters:
+            if put_row_name(out, row) < 0:
+                return -1
+            count += 1
+            store_le32(out.bytes + count_offset, count)
+        scanned += 1
+        tree_next(&cursor)
 
 
 def encoded(object reader, str kind, *arguments) -> bytes:
