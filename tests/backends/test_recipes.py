@@ -16,6 +16,7 @@ import pytest
 import quorate
 import quorate.aio
 from quorate.backends.connect import backend_of
+from quorate.backends.urls import parse_service_url
 from quorate.errors import LockLost, NotHappened, Rejected, Unsupported
 from quorate.store.views import EventKind
 from recipes.waiting import ThreadCall, until
