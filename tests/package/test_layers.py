@@ -22,6 +22,7 @@ LAYERS = [
     {"recipes"},
     {"api", "aio", "compat", "mapping", "services", "__init__"},
     {"app"},
+    {"console"},
     {"cli", "__main__"},
 ]
 LAYER = {package: number for number, packages in enumerate(LAYERS) for package in packages}

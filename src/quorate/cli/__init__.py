@@ -25,6 +25,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
     "app": ("quorate.cli.app", "app", "Run the workers of an app, and manage them."),
     "bench": ("quorate.cli.bench", "bench", "Measure a cluster against this machine's disk and network."),
     "check": ("quorate.cli.check", "check", "Verify the data directory of a stopped node."),
+    "console": ("quorate.cli.console", "console", "Show the cluster and its apps in a browser."),
     "delete": ("quorate.cli.keys", "delete", "Delete a key, or all keys with a prefix."),
     "elect": ("quorate.cli.lock", "elect", "Run a command on exactly one host."),
     "get": ("quorate.cli.keys", "get", "Print the value of a key."),

@@ -11,6 +11,7 @@ import click
 from quorate.cli._logs import begin
 from quorate.cli._parent_watch import die_with_parent
 from quorate.cli._up_home import DIRECTORY, Home, running_url
+from quorate.cli.console import console_beside, console_option
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
 
@@ -56,6 +57,7 @@ __all__ = ["run"]
     "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), default="text", show_default=True,
     help="Log as key=value lines or as JSON, on standard error.",
 )  # fmt: skip
+@console_option
 @click.option("--parent", type=int, hidden=True)
 def run(
     target: str,
@@ -71,6 +73,7 @@ def run(
     http: str | None,
     log_level: str,
     log_format: str,
+    with_console: bool,
     parent: int | None,
 ) -> None:
     """Run workers of the app APP in MODULE.
@@ -104,8 +107,13 @@ def run(
             raise ConfigError(
                 f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
             ) from None
-        code = run_cluster(tuple(worker_command(settings, *more)), home, (), False, keeps=True)
+        code = run_cluster(
+            tuple(worker_command(settings, *more)), home, (), False, keeps=True, with_console=with_console
+        )
         raise SystemExit(0 if code == 130 else code)  # Ctrl-C is how it ends
+    if with_console:
+        link = click.get_current_context().with_resource(console_beside(settings.url))
+        click.echo(f"console: {link}", err=True)
     if workers > 1 or reload:
         raise SystemExit(supervise(settings, workers, reload=reload))
     run_worker(settings)

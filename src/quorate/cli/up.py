@@ -19,6 +19,7 @@ from quorate.cli._output import console, fitted, is_terminal, visible
 from quorate.cli._settings import PathOption, RaftOption
 from quorate.cli._up_home import DIRECTORY, NAMES, Home
 from quorate.cli._up_nodes import Nodes
+from quorate.cli.console import console_beside, console_option
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ __all__ = ["run_cluster", "up"]
 )  # fmt: skip
 @click.option("--raft", type=RaftOption(), multiple=True, help="Raft setting, such as heartbeat_ms=100.")
 @click.option("--json", "as_json", is_flag=True, help="Print events as JSON lines.")
+@console_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 def up(
     nodes: int | None,
@@ -49,6 +51,7 @@ def up(
     port: int | None,
     raft: tuple[tuple[str, Any], ...],
     as_json: bool,
+    with_console: bool,
     command: tuple[str, ...],
 ) -> None:
     """Run a cluster on this machine until Ctrl-C, or with a COMMAND until that ends.
@@ -66,14 +69,19 @@ def up(
         if is_temporary:
             directory = Path(own.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
             port = port or 0
-        code = run_cluster(
-            command, Home(directory or Path(DIRECTORY), nodes=nodes, port=port), raft, as_json, keeps=not is_temporary
-        )
+        home = Home(directory or Path(DIRECTORY), nodes=nodes, port=port)
+        code = run_cluster(command, home, raft, as_json, keeps=not is_temporary, with_console=with_console)
     raise SystemExit(code)
 
 
 def run_cluster(
-    command: tuple[str, ...], home: Home, raft: tuple[tuple[str, Any], ...], as_json: bool, *, keeps: bool
+    command: tuple[str, ...],
+    home: Home,
+    raft: tuple[tuple[str, Any], ...],
+    as_json: bool,
+    *,
+    keeps: bool,
+    with_console: bool = False,
 ) -> int:
     """Run the cluster until a signal, or until the command ends; return the exit code. ``keeps``: the data stays."""
     code = 128 + signal.SIGINT if command else 0
@@ -88,8 +96,11 @@ def run_cluster(
         with (
             contextlib.suppress(KeyboardInterrupt),
             Nodes(home, show.tell, _settings(raft)) as running,
+            console_beside(home.url) if with_console else contextlib.nullcontext() as link,
             show.over(running),
         ):
+            if link is not None:
+                show.tell("console", url=link)
             if command:
                 code = _run(command, home, running)
             else:
@@ -214,6 +225,7 @@ def sentence(event: str, fields: dict[str, Any]) -> str:
     node, process, directory = fields.get("node"), fields.get("process"), fields.get("directory")
     return {
         "started": f"node {node} started: process {process}, {fields.get('address')}",
+        "console": f"console: {fields.get('url')}",
         "leader": f"node {node} is the leader, term {fields.get('term')}",
         "ended": f"node {node} is down: process {process} was {fields.get('reason')}".replace("was ended", "ended"),
         "restarted": f"node {node} restarted: process {process}",

@@ -82,7 +82,7 @@ def slots_of(admin: Admin, component: str) -> list[Document]:
 
 
 async def read_traffic(admin: Admin) -> Document:
-    """Return rates and latencies: in total, by method, and by worker. Workers that do not answer are left out."""
+    """Return rates and latencies: in total, by method, and by worker. Workers without figures are left out."""
     total = Tally()
     methods: dict[str, Tally] = defaultdict(Tally)
     workers: dict[str, Document] = {}
@@ -91,6 +91,8 @@ async def read_traffic(admin: Admin) -> Document:
         try:
             traffic = await admin.ask(worker, Measure(), Traffic, MEASURE_SECONDS)
         except QuorateError:
+            return
+        if traffic.methods is None:
             return
         own = Tally()
         for method, tally in traffic.methods.items():

@@ -55,7 +55,7 @@ class Tally(msgspec.Struct):
 class Traffic(msgspec.Struct):
     """The invocations per second of each method of a worker, and the active keys of each component."""
 
-    methods: dict[str, Tally]
+    methods: dict[str, Tally] | None
     active: dict[str, int]
 
 
@@ -73,6 +73,8 @@ class Meter(Observer):
         context = current.get()
         if context is None or context.runtime is not self._runtime:  # the workers of a process share their observers
             return None
+        if call.kind in ("stream", "job"):  # their durations are not latencies
+            return None
         start = time.perf_counter()
 
         def finish(error: BaseException | None) -> None:
@@ -82,9 +84,10 @@ class Meter(Observer):
 
         return finish
 
-    def report(self) -> dict[str, Tally]:
-        """Return the recent rates by method. The first report starts the meter, and is empty."""
+    def report(self) -> dict[str, Tally] | None:
+        """Return the recent rates by method. The first report starts the meter, and is None."""
         now, periods = time.monotonic(), self._periods
+        was_running = self._timer is not None
         if self._timer is None:
             periods.clear()
             self._runtime.extensions.observers.append(self)
@@ -99,7 +102,7 @@ class Meter(Observer):
                 rates[method].add(tally, 1 / (now - periods[0][0]))
         if not periods or periods[-1][0] <= now - 1.0:
             periods.append((now, defaultdict(Tally)))
-        return rates
+        return rates if was_running else None
 
     def stop(self) -> None:
         """Stop measuring."""

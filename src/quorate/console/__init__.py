@@ -1,0 +1,21 @@
+"""The web console: a client of the cluster that renders pages on the server.
+
+::
+
+    server          routes, rendering, and the last good copy of each page
+    guard           token, Host and Origin
+    actions         all that the console can change
+    cluster, apps, coordination      what the pages show
+    display         numbers, times and charts
+"""
+
+try:
+    import cronsim  # noqa: F401
+    import jinja2  # noqa: F401
+    import msgspec  # noqa: F401
+    import starlette  # noqa: F401
+    import uvicorn  # noqa: F401
+except ImportError as error:
+    raise ImportError(
+        f"the console needs {error.name}: pip install starlette uvicorn jinja2 msgspec cronsim"
+    ) from error

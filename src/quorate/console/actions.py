@@ -1,0 +1,93 @@
+"""All that the console can change."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from quorate.aio import Client
+from quorate.app.admin import operations
+from quorate.app.admin.state import address_of
+from quorate.console.apps import Apps
+from quorate.console.coordination import inside
+from quorate.console.display import link, text
+from quorate.console.query import Query
+from quorate.errors import InvalidArgument
+
+__all__ = ["Action", "plan_action"]
+
+
+class Action(NamedTuple):
+    """An action that waits for its confirmation. ``back`` is the page that shows its effect."""
+
+    title: str
+    consequence: str
+    back: str
+    run: Callable[[], Awaitable[object]]
+
+
+def plan_action(client: Client, apps: Apps, query: Query) -> Action:
+    """Return the action that a link describes. Raises InvalidArgument."""
+    match query["action"]:
+        case "drain":
+            return Action(
+                f"Drain the worker {query['worker']} of {query['app']}",
+                "It hands its slots to the other workers, and gets none until you restore it, even after a restart.",
+                link("app", app=query["app"]),
+                lambda: _drain(apps, query, undo=False),
+            )
+        case "restore":
+            return Action(
+                f"Restore the worker {query['worker']} of {query['app']}",
+                "It gets its share of the slots again.",
+                link("app", app=query["app"]),
+                lambda: _drain(apps, query, undo=True),
+            )
+        case "trigger":
+            return Action(
+                f"Trigger the job {query['job']} of {query['app']}",
+                "It runs once now, in addition to its schedule.",
+                link("jobs", app=query["app"], job=query["job"]),
+                lambda: _trigger(apps, query),
+            )
+        case "retry":
+            return Action(
+                f"Retry the message {query['id']} of {query['component']} {text(query.binary('key'))}",
+                "It is sent again now, and still takes effect at most once.",
+                link("component", app=query["app"], component=query["component"], key=query["key"]),
+                lambda: _retry(apps, query),
+            )
+        case "release":
+            name, token = query.binary("name"), query.integer("grant")
+            return Action(
+                f"Release {query.get('namespace', '')}{text(name)} from the holder with token {token}",
+                "The next waiter gets it at once. The holder goes on until it notices, so only resources that check "
+                "the fencing token are safe.",
+                link("coordination", namespace=query.get("namespace")),
+                lambda: inside(client, query).lock(name).force_release("released in the console", token),
+            )
+        case "transfer":
+            return Action(
+                f"Transfer the leadership to {query['member']}",
+                "Writes pause for a moment while the leader changes.",
+                link(""),
+                lambda: client.transfer_leadership(query["member"]),
+            )
+    raise InvalidArgument(f"unknown action {query['action']!r}: use the buttons on the pages")
+
+
+async def _drain(apps: Apps, query: Query, *, undo: bool) -> None:
+    admin = (await apps.get(query["app"])).admin
+    await operations.drain(admin.client, admin.table, query["worker"], undo=undo)
+
+
+async def _trigger(apps: Apps, query: Query) -> None:
+    admin = (await apps.get(query["app"])).admin
+    await admin.check_may_write()
+    await admin.jobs().trigger(query["job"])
+
+
+async def _retry(apps: Apps, query: Query) -> None:
+    view = await apps.get(query["app"])
+    async with view.inspect() as inspector:
+        await inspector.settle(address_of(view.admin, query["component"], query.binary("key")), query["id"], "retry")

@@ -1,0 +1,155 @@
+"""What the pages about apps show. All reads are bounded, whatever the number of keys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Mapping
+from typing import Final, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.admin.connection import Admin, open_admin
+from quorate.app.admin.readers import open_reader
+from quorate.app.admin.state import Document, Inspector, address_of, find_address
+from quorate.app.admin.status import read_status, read_traffic, slots_of
+from quorate.app.admin.values import key_of
+from quorate.app.jobs import Record
+from quorate.app.state.store import Address
+from quorate.console.display import HISTORY_SECONDS, chart
+from quorate.console.query import Query
+from quorate.errors import InvalidArgument
+
+__all__ = ["AppView", "Apps"]
+
+PAGE_ROWS: Final = 20
+COLORS: Final = 10
+CELLS_MAX: Final = 1024
+"""A grid with more slots shows an even sample of them."""
+RETIRED_JOBS_MAX: Final = 200
+
+
+@final
+class Apps:
+    """The apps that have been looked at. Their connections stay open."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._views: dict[str, tuple[AppView, contextlib.AsyncExitStack]] = {}
+        self._opening = asyncio.Lock()
+
+    async def get(self, name: str) -> AppView:
+        """Return an app. Raises if the cluster does not answer, so its watched table is never taken for current."""
+        known = self._views.get(name)
+        if known is not None and await known[0].admin.is_current():
+            return known[0]
+        async with self._opening:
+            if known is not None and self._views.get(name) is known:
+                await self._views.pop(name)[1].aclose()
+            if name not in self._views:
+                stack = contextlib.AsyncExitStack()
+                admin = await stack.enter_async_context(open_admin(self._client, name))
+                self._views[name] = AppView(admin), stack
+            return self._views[name][0]
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        for _, stack in self._views.values():
+            await stack.aclose()
+
+
+@final
+class AppView:
+    """The three pages of one app."""
+
+    def __init__(self, admin: Admin) -> None:
+        self.admin: Final = admin
+        self._colors: dict[str, int] = {}
+        self._traffic: deque[tuple[float, Document]] = deque(maxlen=HISTORY_SECONDS)
+
+    @contextlib.asynccontextmanager
+    async def inspect(self) -> AsyncIterator[Inspector]:
+        """Open the store, which may have changed since the last request."""
+        async with open_reader(self.admin) as reader:
+            yield Inspector(self.admin, reader)
+
+    def _assign_colors(self) -> Mapping[str, int]:
+        """A worker keeps its color, so only the slots that move change theirs."""
+        workers = self.admin.table.workers
+        colors = self._colors = {name: color for name, color in self._colors.items() if name in workers}
+        for name in sorted(workers.keys() - colors.keys()):
+            colors[name] = min(range(COLORS), key=Counter(colors.values()).__getitem__)
+        return colors
+
+    async def overview(self) -> Document:
+        """Return workers, slots, traffic and failures."""
+        traffic, now = await read_traffic(self.admin), time.monotonic()
+        if traffic["workers"] and (not self._traffic or self._traffic[-1][0] <= now - 1.0):
+            self._traffic.append((now, traffic["total"]))
+        status = await read_status(self.admin)
+        for component in status["components"]:
+            slots = slots_of(self.admin, component["name"])
+            component["cells"] = slots[:: math.ceil(len(slots) / CELLS_MAX) or 1]
+            component["shares"] = Counter(slot["owner"] or "no owner" for slot in slots)
+        charts = {name: chart((at, total[name]) for at, total in self._traffic) for name in ("calls", "p99", "errors")}
+        return {"status": status, "traffic": traffic, "charts": charts, "colors": self._assign_colors()}
+
+    async def component(self, query: Query) -> Document:
+        """Return a page of keys, and either the details of one key or the reminders and messages of all."""
+        declarations = self.admin.table.declarations
+        names = sorted(declarations.keys() - {"jobs"}, key=lambda name: (declarations[name].kind != "sharded", name))
+        name = query.get("component") or next(iter(names), None)
+        if name is None:
+            return {"components": []}
+        declaration, search = self.admin.declaration(name), query.get("search", "").encode()
+        async with self.inspect() as inspector:
+            keys = await inspector.keys(name, search, query.get("after"), PAGE_ROWS)
+            if search and not keys["keys"]:  # keys such as UUIDs are stored in quotes
+                keys = await inspector.keys(name, b'"' + search.strip(), query.get("after"), PAGE_ROWS)
+            address: Address | None = None
+            if "key" in query or declaration.kind == "singleton":
+                address = address_of(self.admin, name, query.binary("key") if "key" in query else None)
+            elif search and len(keys["keys"]) == 1:
+                address = address_of(self.admin, name, key_of(keys["keys"][0]))
+            elif search and not keys["keys"]:  # a key without state still has an owner, and may have reminders
+                with contextlib.suppress(InvalidArgument):
+                    address = await find_address(self.admin, name, search)
+            state = items = map_name = None
+            if address is not None:
+                state = await inspector.state(address)
+                if state["maps"]:
+                    map_name = query.get("map", state["maps"][0])
+                    items = await inspector.items(address, map_name, "", query.get("items_after"), PAGE_ROWS)
+            return {
+                "components": names, "component": name, "declaration": declaration, "listing": keys, "state": state,
+                "map_name": map_name, "map": items, "colors": self._assign_colors(),
+                "reminders": await inspector.reminders(address or name, query.get("reminders_after"), PAGE_ROWS),
+                "messages": await inspector.messages(address or name, query.get("messages_after"), PAGE_ROWS),
+            }  # fmt: skip
+
+    async def jobs(self, query: Query) -> Document:
+        """Return the jobs with their stored records, also those that no running worker declares."""
+        if "jobs" not in self.admin.table.declarations:
+            return {"jobs": []}
+        schedules, jobs = self.admin.jobs().schedules(), []
+        async with self.inspect() as inspector:
+            stored = (await inspector.keys("jobs", b"", None, len(schedules) + RETIRED_JOBS_MAX))["keys"]
+            names = sorted({*schedules, *(row["key"] for row in stored)})
+            heads = await asyncio.gather(
+                *(inspector.head(address_of(self.admin, "jobs", name.encode())) for name in names)
+            )
+        for name, head in zip(names, heads, strict=True):
+            schedule = schedules.get(name)
+            if schedule is not None or head.value:
+                record = msgspec.msgpack.decode(head.value[0], type=Record) if head.value else Record(0.0)
+                times = [] if schedule is None or record.paused else itertools.islice(schedule.after(time.time()), 3)
+                jobs.append(
+                    {"name": name, "schedule": schedule and schedule.describe(), "times": list(times), "record": record}
+                )
+        chosen = [job for job in jobs if job["name"] == query.get("job")] or jobs
+        return {"jobs": jobs, "chosen": next(iter(chosen), None)}

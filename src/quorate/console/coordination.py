@@ -1,0 +1,125 @@
+"""What the coordination page shows: locks, elections, queues, services and keys, each a page at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from quorate.aio import Client
+from quorate.app.admin.state import Document
+from quorate.client.keys import prefix_end, range_of
+from quorate.console.query import Query
+from quorate.errors import AccessDenied, Rejected, Unsupported
+from quorate.recipes import group_view
+from quorate.recipes.inspection import claims
+from quorate.store import KeyValue
+from quorate.store.views import PermitKind
+
+__all__ = ["inside", "read_coordination"]
+
+PAGE_ROWS: Final = 20
+CLAIMS_MAX: Final = 10
+VALUE_BYTES_MAX: Final = 300
+OWN: Final = b".quorate/"
+NAMES: Final = OWN + b"names/"
+
+_CONFIDENTIAL: Final = re.compile(rb"\.quorate/app/[^/]+/(secret$|live/certificates/)")
+_KINDS: Final = {
+    PermitKind.MUTEX: "lock",
+    PermitKind.SEMAPHORE: "semaphore",
+    PermitKind.RWLOCK: "read-write lock",
+    PermitKind.ELECTION: "election",
+}
+
+
+def inside(client: Client, query: Query) -> Client:
+    """Return a client in the namespace that the operator has chosen."""
+    return client.namespace(query["namespace"]) if query.get("namespace") else client
+
+
+async def read_coordination(client: Client, query: Query) -> Document:
+    """Return the sections of the page. Each has ``rows`` and ``next``, or the reason why it cannot be shown."""
+    client, prefix = inside(client, query), query.get("prefix", "").encode()
+    readers = {"permits": _permits, "recipes": _recipes, "services": _services, "keys": _keys}
+    starts = {name: query.binary(name) if name in query else b"" for name in readers}
+    sections = await asyncio.gather(*(_section(read(client, prefix, starts[name])) for name, read in readers.items()))
+    return dict(zip(readers, sections, strict=True))
+
+
+async def _section(reading: Awaitable[Document]) -> Document:
+    try:
+        return {"error": None, **await reading}
+    except (AccessDenied, Unsupported) as error:
+        return {"rows": [], "next": None, "error": str(error)}
+
+
+async def _permits(client: Client, prefix: bytes, start: bytes) -> Document:
+    core, run = client._core, client._runner.run
+
+    async def describe(name: bytes) -> Document | None:
+        permit = await run(core.backend.permit(name, 1, core.timeout))
+        queue = await run(claims(core, name, core.timeout, CLAIMS_MAX))
+        if permit is None or not queue:
+            return None
+        return {"name": name.removeprefix(core.prefix), "kind": _KINDS[permit.kind], "permit": permit, "claims": queue}
+
+    first, end = range_of("", "", prefix, core.prefix)
+    try:
+        names = await run(core.backend.permit_names(max(first, start), end, PAGE_ROWS + 1, core.timeout))
+    except Unsupported:
+        if not prefix:
+            raise Unsupported("Nodes of Quorate 0.1 cannot list locks. Search for a full name.") from None
+        names = [first]
+    rows = await asyncio.gather(*map(describe, names[:PAGE_ROWS]))
+    return {"rows": [row for row in rows if row], "next": names[PAGE_ROWS] if names[PAGE_ROWS:] else None}
+
+
+async def _recipes(client: Client, prefix: bytes, start: bytes) -> Document:
+    """See :mod:`quorate.recipes.names` for the keys."""
+
+    async def describe(escaped: bytes, definition: bytes) -> Document:
+        kind, _, parties = definition.partition(b" ")
+        name, home = unquote_to_bytes(escaped), b"%b%b/%b/" % (OWN, kind, escaped)
+        figures: Document = {"parties": parties.decode(errors="replace")} if parties else {}
+        if kind == b"queue":
+            items, marks, consumers = [await client.count(prefix=home + folder) for folder in (b"d/", b"i/", b"w/")]
+            taken = min(max(marks - items, 0), items)
+            figures = {"waiting": items - taken, "in progress": taken, "idle consumers": consumers}
+        elif kind == b"group":
+            figures = {"members": await client.count(prefix=home + group_view.PREFIX)}
+        elif kind == b"counter":
+            with contextlib.suppress(Rejected):  # another program has overwritten it
+                figures = {"value": await client.counter(name).get()}
+        return {"name": name, "kind": kind.replace(b"_", b" "), "figures": figures}
+
+    first = NAMES + prefix.replace(b"%", b"%25").replace(b"/", b"%2F")
+    names = await client.range(max(first, start), prefix_end(first), limit=PAGE_ROWS + 1)
+    rows = await asyncio.gather(*(describe(row.key.removeprefix(NAMES), row.value) for row in names[:PAGE_ROWS]))
+    return {"rows": rows, "next": names[PAGE_ROWS].key if names[PAGE_ROWS:] else None}
+
+
+async def _services(client: Client, prefix: bytes, start: bytes) -> Document:
+    instances = await client.services.discover(include_unavailable=True)
+    by_name = {f"{instance.service} {instance}".encode(): instance for instance in instances}
+    names = sorted(name for name in by_name if name.startswith(prefix) and name >= start)
+    return {"rows": [by_name[name] for name in names[:PAGE_ROWS]], "next": next(iter(names[PAGE_ROWS:]), None)}
+
+
+async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
+    spans = [(prefix, prefix_end(prefix))] if prefix else [(b"", OWN), (prefix_end(OWN), b"")]
+    keys: list[KeyValue] = []
+    for first, end in spans:
+        if not end or start < end:
+            keys += await client.range(max(first, start), end, limit=PAGE_ROWS + 1)
+    rows = [
+        {
+            "key": row.key, "size": len(row.value), "revision": row.mod_revision, "session": row.session,
+            "value": None if _CONFIDENTIAL.search(client._core.prefix + row.key) else row.value[:VALUE_BYTES_MAX],
+        }
+        for row in keys[:PAGE_ROWS]
+    ]  # fmt: skip
+    return {"rows": rows, "next": keys[PAGE_ROWS].key if keys[PAGE_ROWS:] else None}

@@ -1,0 +1,117 @@
+"""Numbers, times, links and charts for the templates. Nothing here returns markup."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
+
+from quorate.app.admin.values import key_of, timestamp
+
+__all__ = ["FILTERS", "HISTORY_SECONDS", "Chart", "chart", "duration", "link", "text"]
+
+HISTORY_SECONDS: Final = 300
+GAP_SECONDS: Final = 10.0
+"""A line is interrupted where samples are further apart."""
+JSON_CHARACTERS_MAX: Final = 20_000
+
+
+def number(value: float) -> str:
+    """Format a count or a rate.
+
+    >>> number(12345.6), number(0.254), number(3)
+    ('12,346', '0.25', '3')
+    """
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def duration(seconds: float) -> str:
+    """Format a duration.
+
+    >>> duration(0.00037), duration(42), duration(7500)
+    ('0.37 ms', '42 s', '2.1 h')
+    """
+    for unit, length, least in (("days", 86400, 172800), ("h", 3600, 5400), ("min", 60, 120), ("s", 1, 1)):
+        if seconds >= least:
+            return f"{number(seconds / length)} {unit}"
+    return f"{number(seconds * 1000)} ms"
+
+
+def size(count: int) -> str:
+    """Format a number of bytes.
+
+    >>> size(0), size(1536), size(4 << 30)
+    ('0 B', '1.5 KiB', '4 GiB')
+    """
+    power = min(max(count.bit_length() - 1, 0) // 10, 4)
+    return f"{number(count / 1024**power)} {('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"
+
+
+def relative(moment: str) -> str:
+    """Say how far a timestamp is from now."""
+    seconds = round(datetime.fromisoformat(moment.replace("Z", "+00:00")).timestamp() - time.time())
+    return "now" if not seconds else f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
+
+
+def text(data: bytes) -> str:
+    """Decode a key or value. Whatever is not printable becomes an escape."""
+    decoded = data.decode(errors="backslashreplace")
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in decoded)
+
+
+def as_json(value: Any, indent: int | None = None) -> str:
+    """Format a stored value, and shorten a long one."""
+    result = json.dumps(value, ensure_ascii=False, indent=indent)
+    excess = len(result) - JSON_CHARACTERS_MAX
+    return result if excess <= 0 else f"{result[:JSON_CHARACTERS_MAX]}… ({excess:,} more characters)"
+
+
+def link(page: str, /, **query: object) -> str:
+    """Return the URL of a page.
+
+    >>> link("component", app="a&b", key=b"\\xff", after=None)
+    '/component?app=a%26b&key=ff'
+    """
+    pairs = {name: value.hex() if isinstance(value, bytes) else value for name, value in query.items()}
+    return f"/{page}?{urlencode({name: value for name, value in pairs.items() if value is not None})}".rstrip("?")
+
+
+class Chart(NamedTuple):
+    """SVG paths in a box of 100 by 100, the ranges of both axes, and the current value."""
+
+    line: str
+    area: str
+    top: float
+    seconds: float
+    latest: float | None
+
+
+def chart(samples: Iterable[tuple[float, float]]) -> Chart:
+    """Draw pairs of a monotonic time and a value."""
+    now = time.monotonic()
+    points = [(now - at, value) for at, value in samples if now - at <= HISTORY_SECONDS]
+    if not points:
+        return Chart("", "", 0, 30, None)
+    seconds = max(points[0][0], 30)
+    peak = max(value for _, value in points) or 0.9
+    magnitude = 10.0 ** math.floor(math.log10(peak))
+    top = next(step * magnitude for step in (1.5, 2, 3, 5, 8, 10, 15) if step * magnitude >= peak * 1.1)
+    runs: list[list[tuple[float, float]]] = []
+    previous = math.inf
+    for age, value in points:
+        if previous - age > GAP_SECONDS:
+            runs.append([])
+        runs[-1].append((round(100 - 100 * age / seconds, 1), round(100 - 100 * value / top, 1)))
+        previous = age
+    lines = ["M" + "L".join(f"{x},{y}" for x, y in run) for run in runs]
+    area = "".join(f"{line}V100H{run[0][0]}Z" for line, run in zip(lines, runs, strict=True))
+    return Chart("".join(lines), area, top, seconds, points[-1][1] if previous <= GAP_SECONDS else None)
+
+
+FILTERS: Final[dict[str, Callable[..., object]]] = {
+    function.__name__: function for function in (as_json, duration, key_of, number, relative, size, text, timestamp)
+}

@@ -1,0 +1,28 @@
+"""The parameters of a request."""
+
+from __future__ import annotations
+
+from quorate.errors import InvalidArgument
+
+__all__ = ["Query"]
+
+
+class Query(dict[str, str]):
+    """Parameters by name. A missing or malformed one raises InvalidArgument."""
+
+    def __missing__(self, name: str) -> str:
+        raise InvalidArgument(f"this link lacks the parameter {name!r}: check that it was copied whole")
+
+    def binary(self, name: str) -> bytes:
+        """Return a parameter that :func:`~quorate.console.display.link` was given as bytes."""
+        text = self[name]
+        try:
+            return bytes.fromhex(text)
+        except ValueError:
+            raise InvalidArgument(f"invalid {name} {text!r} in this link: expected hexadecimal digits") from None
+
+    def integer(self, name: str) -> int:
+        """Return a parameter that is a number."""
+        if not self[name].isdecimal() or len(self[name]) > 20:
+            raise InvalidArgument(f"invalid {name} {self[name]!r} in this link: expected a number")
+        return int(self[name])

@@ -1,0 +1,169 @@
+"""Routes and rendering. A page that cannot be read any more is shown from its last good copy, marked as stale."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import secrets
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, Final, TypeVar, final
+
+import jinja2
+import uvicorn
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from quorate.aio import Client
+from quorate.app.admin.connection import app_names
+from quorate.app.admin.state import Document
+from quorate.console.actions import plan_action
+from quorate.console.apps import Apps
+from quorate.console.cluster import Monitor, Survey
+from quorate.console.coordination import read_coordination
+from quorate.console.display import FILTERS, link
+from quorate.console.guard import Guard
+from quorate.console.query import Query
+from quorate.errors import AccessDenied, InvalidArgument, NoQuorum, QuorateError
+
+__all__ = ["open_server"]
+
+T = TypeVar("T")
+
+PAGES: Final = ("app", "component", "jobs", "coordination")
+REMEMBERED_MAX: Final = 32
+"""How many good copies of pages are kept, and how many notices of actions."""
+
+_HERE: Final = Path(__file__).parent
+_log = logging.getLogger("quorate.console")
+
+
+@contextlib.asynccontextmanager
+async def open_server(
+    client: Client, survey: Survey | None, *, token: str, allow_actions: bool
+) -> AsyncIterator[uvicorn.Server]:
+    """Start watching a cluster, and yield a server that is ready to serve its console."""
+    monitor = Monitor(client, survey)
+    await monitor.sample()
+    sampling = asyncio.create_task(monitor.run())
+    try:
+        async with contextlib.aclosing(Apps(client)) as apps:
+            app = Guard(Console(client, monitor, apps, allow_actions).application(), token)
+            yield uvicorn.Server(
+                uvicorn.Config(
+                    app, lifespan="off", ws="none", log_config=None, access_log=False, proxy_headers=False,
+                    server_header=False, timeout_graceful_shutdown=5,
+                )
+            )  # fmt: skip
+    finally:
+        sampling.cancel()
+        await asyncio.wait([sampling])
+
+
+@final
+class Console:
+    """The endpoints."""
+
+    def __init__(self, client: Client, monitor: Monitor, apps: Apps, allow_actions: bool) -> None:
+        self._client = client
+        self._monitor = monitor
+        self._apps = apps
+        self._allow_actions = allow_actions
+        self._copies: dict[str, Document] = {}
+        self._notices: dict[str, str] = {}
+        self._templates = jinja2.Environment(
+            loader=jinja2.FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=jinja2.StrictUndefined,
+            trim_blocks=True, lstrip_blocks=True, auto_reload=False,
+        )  # fmt: skip
+        self._templates.filters.update(FILTERS)
+
+    def application(self) -> Starlette:
+        """Return the ASGI application, which still needs its guard."""
+        return Starlette(
+            routes=[
+                Route("/", self._cluster),
+                *(Route(f"/{page}", functools.partial(self._page, page)) for page in PAGES),
+                Route("/action", self._action, methods=["GET", "POST"]),
+                Mount("/static", StaticFiles(directory=_HERE / "static")),
+            ]
+        )
+
+    def _render(self, template: str, page: str, query: Query, code: int = 200, **content: Any) -> Response:
+        notice = self._notices.get(query.pop("done", ""))
+        shared = {
+            "page": page, "query": query, "app": query.get("app"), "apps": [], "stale": None, "notice": notice,
+            "outage": self._monitor.outage, "alarms": self._monitor.alarms, "allow_actions": self._allow_actions,
+            "service": self._client.capabilities.service, "link": link,
+            "here": lambda **changes: link(page, **{**query, **changes}),
+        }  # fmt: skip
+        return HTMLResponse(self._templates.get_template(f"{template}.jinja").render(shared | content), code)
+
+    def _render_error(self, page: str, query: Query, error: QuorateError) -> Response:
+        code = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidArgument) else 503
+        return self._render("error", page, query, code, error=str(error))
+
+    async def _cluster(self, request: Request) -> Response:
+        return self._render("cluster", "", Query(request.query_params), **self._monitor.page())
+
+    async def _page(self, page: str, request: Request) -> Response:
+        query = Query(request.query_params)
+        id = link(page, **{**query, "done": None})
+        try:
+            content = await self._read(page, query)
+        except QuorateError as error:
+            if id not in self._copies or isinstance(error, (AccessDenied, InvalidArgument)):
+                return self._render_error(page, query, error)
+            return self._render(page, page, query, stale=str(error), **self._copies[id])
+        if content is None:
+            return self._render("no_app", page, query)
+        _remember(self._copies, id, content | {"read_at": time.time()})
+        return self._render(page, page, query, **content)
+
+    async def _read(self, page: str, query: Query) -> Document | None:
+        """Return the content of a page, or None if it needs an app and there is none."""
+        if self._monitor.outage is not None:
+            raise NoQuorum("the cluster does not answer")
+        if page == "coordination":
+            return await read_coordination(self._client, query)
+        names: list[str] = []
+        with contextlib.suppress(AccessDenied):  # a grant may cover one app alone
+            names = await app_names(self._client)
+        name = query.get("app", "").strip() or next(iter(names), None)
+        if name is None:
+            return None
+        view = await self._apps.get(name)
+        reading = view.overview() if page == "app" else view.jobs(query) if page == "jobs" else view.component(query)
+        return {"app": name, "apps": names, **await reading}
+
+    async def _action(self, request: Request) -> Response:
+        query = Query(request.query_params)
+        try:
+            if not self._allow_actions:
+                raise AccessDenied("this console is read-only: start it with `quorate console --allow-actions`")
+            action = plan_action(self._client, self._apps, query)
+        except QuorateError as error:
+            return self._render_error("action", query, error)
+        if request.method != "POST":
+            return self._render("confirm", "action", query, action=action)
+        _log.warning("confirmed: %r", action.title)
+        try:
+            await action.run()
+        except QuorateError as error:
+            _log.warning("failed: %r: %r", action.title, str(error))
+            return self._render_error("action", query, error)
+        _log.warning("done: %r", action.title)
+        _remember(self._notices, id := secrets.token_hex(4), action.title)
+        return RedirectResponse(f"{action.back}{'&' if '?' in action.back else '?'}done={id}", 303)
+
+
+def _remember(recent: dict[str, T], id: str, value: T) -> None:
+    recent.pop(id, None)
+    recent[id] = value
+    if len(recent) > REMEMBERED_MAX:
+        del recent[next(iter(recent))]

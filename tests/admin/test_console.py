@@ -1,0 +1,227 @@
+"""The console over HTTP: who gets in, what the pages say, and what the actions do."""
+
+import asyncio
+import contextlib
+import html
+import re
+import shutil
+import socket
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+
+import quorate
+from admin import bank
+from admin.bank import Account
+from admin.conftest import Shell, on_every_store
+from cli.running import PATIENCE, Command, invoke, until
+from quorate import aio
+from quorate.app.hosting import traffic
+from quorate.app.sync import SyncRunning
+from quorate.backends.urls import is_service_url
+from quorate.cli.status import look
+from quorate.testing import ProcessCluster
+
+httpx = pytest.importorskip("httpx")
+server = pytest.importorskip("quorate.console.server", exc_type=ImportError)
+
+MARKUP = '<script>alert("x")</script>'
+PAGES = ("/", "/app", "/component", "/jobs", "/coordination")
+
+
+@contextlib.contextmanager
+def visit(url, allow_actions=True):
+    """Serve a console in a thread, and yield an HTTP client that has opened its link."""
+    started = Future()
+    survey = None if is_service_url(url) else lambda: look(url, PATIENCE)
+
+    async def serve():
+        async with (
+            aio.connect(url, timeout=PATIENCE) as client,
+            server.open_server(client, survey, token="right", allow_actions=allow_actions) as running,
+        ):
+            started.set_result(running)
+            await running.serve([listener])
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        base = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        pool.submit(asyncio.run, serve())
+        try:
+            with browser(base_url=base, headers={"Origin": base}) as http:
+                assert http.get("/?token=right").url == base + "/"
+                yield http
+        finally:
+            started.result(PATIENCE).should_exit = True
+
+
+def browser(**options):
+    return httpx.Client(follow_redirects=True, timeout=PATIENCE, trust_env=False, **options)
+
+
+def words(response):
+    """Return the text of a page."""
+    assert response.status_code == 200, response.text
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", response.text)).split())
+
+
+def target(response, label):
+    return html.unescape(re.search(rf'href="([^"]*)"\s*>{label}</a>', response.text)[1])
+
+
+def act(http, page, label):
+    link = target(http.get(page), label)
+    assert "Confirm" in words(http.get(link))
+    return http.post(link)
+
+
+def test_console_needs_token_host_origin_and_permission(url):
+    with visit(url, allow_actions=False) as http:
+        assert "No app to show" in words(http.get("/app"))
+        assert "default-src 'none'" in http.get("/").headers["Content-Security-Policy"]
+        assert "read-only" in http.post("/action?action=transfer&member=a").text
+        assert http.get("/coordination?keys=zz").status_code == 400
+        for host in ("example.org", "localhost.example.org", "127.0.0.1.example.org:80"):
+            assert http.get("/", headers={"Host": host}).status_code == 421
+        for origin in ("null", "http://127.0.0.1:1"):
+            assert "its own pages" in http.post("/action", headers={"Origin": origin}).text
+        del http.headers["Origin"]
+        assert "its own pages" in http.post("/action").text
+        http.cookies.clear()
+        for path in (*PAGES, "/action", "/static/live.js", "/?token=", "/?token=wröng"):
+            assert http.get(path).status_code == 401
+
+
+def test_console_refuses_to_listen_beyond_loopback(url, tmp_path):
+    result = invoke("console", "--listen=0.0.0.0:0", cwd=tmp_path, QUORATE_URL=url)
+    assert (result.exit_code, "SSH tunnel" in result.stderr) == (2, True)
+
+
+@on_every_store
+def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, shell, caplog):
+    worker.call(Account.at(MARKUP).credit(4711, "rent"))
+    shell.run("state set bank Account ben", "--", "-1")
+    worker.call(Account.at(MARKUP).pay("ben", 5))
+    until(lambda: shell.json("messages bank")["messages"][0]["state"] == "set aside")
+    with visit(url) as http:
+        page = words(http.get("/component?search=<scr"))
+        due = shell.json("reminders bank")["reminders"][0]["due"]
+        for expected in (f"{MARKUP} w1 · slot", "notes/2026", "rent 4711", "ben is frozen", "set aside", due):
+            assert expected in page
+        shell.run("state set bank Account ben 0")
+        assert "Done: Retry" in words(act(http, "/component", "Retry"))
+        until(lambda: worker.call(Account.at("ben").balance()) == 5)
+        for name in ("Rate", "Teller&search=w1"):
+            assert "No stored value" in words(http.get(f"/component?component={name}"))
+
+        act(http, "/jobs", "Run now")
+        until(lambda: "interest done" in words(http.get("/jobs")))
+        [job] = shell.json("jobs admin.bank:app")["jobs"]
+        for expected in (job["description"], job["next"], job["runs"][0]["id"]):
+            assert expected in words(http.get("/jobs"))
+
+        act(http, "/app", "Drain")
+        until(lambda: " drained " in words(http.get("/app")))
+        act(http, "/app", "Restore")
+        assert shell.json("status bank", code=None)["apps"][0]["workers"][0]["state"] == "active"
+    assert "done: 'Drain the worker w1 of bank'" in caplog.text
+
+
+@pytest.mark.slow
+def test_workers_measure_only_while_somebody_looks(worker, url, monkeypatch):
+    def is_measuring():
+        return any(isinstance(observer, traffic.Meter) for observer in bank.app.extensions.observers)
+
+    assert not is_measuring()
+    with visit(url) as http:
+        until(lambda: worker.call(Account.at("anna").credit(1)) and "Account.credit" in words(http.get("/app")))
+        monkeypatch.setattr(traffic, "WINDOW_SECONDS", 0.01)
+        http.get("/app")
+        until(lambda: not is_measuring())
+
+
+def test_coordination_page_shows_holders_and_releases_them(url):
+    with quorate.connect(url) as client, visit(url) as http, ThreadPoolExecutor() as pool:
+        client.put_many({f"k{number:02}": MARKUP.encode() for number in range(25)})
+        queue = client.queue("mail/out")
+        for _ in range(3):
+            queue.put(b"x")
+        lock, waiter = client.lock(MARKUP), client.lock(MARKUP)
+        lock.acquire()
+        waiting = pool.submit(waiter.acquire, timeout=PATIENCE)
+        until(lock.waiters)
+        with queue.get(), client.election("boss").campaign(b"me"), client.services.register("api", "127.0.0.1", 81):
+            response = http.get("/coordination")
+        for expected in (
+            f"{MARKUP} lock holds", f"token {lock.token} Release waits", "boss election leads", f"k19 {MARKUP}",
+            "mail/out queue waiting 2 · in progress 1", "api 127.0.0.1:81 passing",
+        ):  # fmt: skip
+            assert expected in words(response)
+        assert re.findall(r"\bk(\d\d) ", words(http.get(target(response, "Next page")))) == list(
+            map(str, range(20, 25))
+        )
+        assert "Done: Release" in words(act(http, "/coordination", "Release"))
+        assert waiting.result()
+        assert "nobody holds it with the token" in http.post(target(response, "Release")).text
+
+
+@pytest.mark.slow
+def test_secret_and_private_key_are_hidden(url, shell, monkeypatch):
+    pytest.importorskip("cryptography")
+    monkeypatch.setattr(bank.app, "encrypt", True)
+    with quorate.connect(url) as client:
+        client.put(".quorate/app/bank/secret", b"open sesame")
+    with SyncRunning(lambda: bank.app.run(url)), visit(url) as http:
+        shell.run("state set bank Rate 1")
+        for key in (".quorate/app/bank/secret", ".quorate/app/bank/live/certificates/1"):
+            for split in (0, 9, 20):
+                page = words(http.get("/coordination", params={"namespace": key[:split], "prefix": key[split:]}))
+                assert f"{key[split:]} hidden" in page
+                assert not re.search("sesame|BEGIN", page)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["up --nodes=1 --port=0", "app run bank:app"])
+def test_console_option_serves_until_its_command_ends(command, url, tmp_path):
+    shutil.copy(bank.__file__, tmp_path)
+    with Command(*command.split(), "--console", cwd=tmp_path, QUORATE_URL=url) as running, browser() as http:
+        link = running.line("console: ").partition("console: ")[2]
+        until(lambda: re.search("Read-only .* healthy", words(http.get(link))))
+        assert running.end() == 0
+        with pytest.raises(httpx.TransportError):
+            http.get(link)
+
+
+@pytest.mark.slow
+def test_console_has_only_the_rights_of_its_grant(tmp_path):
+    invoke("secret", "new", "cluster.key", cwd=tmp_path)
+    invoke(
+        "secret",
+        "grant",
+        "viewer",
+        "--secret=cluster.key",
+        "--read=.quorate/app/bank/",
+        "-o",
+        "viewer.key",
+        cwd=tmp_path,
+    )
+    settings = "--name=a --listen=127.0.0.1:0 --durability=memory --secret=cluster.key"
+    with Command("serve", *settings.split(), cwd=tmp_path) as node:
+        address = re.search(r"127\.0\.0\.1:\d+", node.line("started"))[0]
+        full, narrow = (f"quorate://{address}?secret={tmp_path / name}" for name in ("cluster.key", "viewer.key"))
+        with SyncRunning(lambda: bank.app.run(full)), visit(narrow) as http:
+            assert "enter its name" in words(http.get("/app"))
+            assert "grant" in words(http.get("/coordination"))
+            assert act(http, "/app?app=bank", "Drain").status_code == 403
+            assert act(http, "/jobs?app=bank", "Run now").status_code == 403
+            assert "grant" in Shell(narrow).run("state set bank Rate 1", code=1).stderr
+            Shell(full).run("state set bank Rate 1")
+
+
+@pytest.mark.slow
+def test_nearly_full_store_raises_an_alarm():
+    with ProcessCluster(1, durability="memory") as cluster, quorate.connect(cluster.url) as client:
+        client.set_limits(keys=1000)
+        client.put_many({str(number): b"" for number in range(900)})
+        with visit(cluster.url) as http:
+            assert "keys 900 of 1,000" in words(http.get("/"))
+            assert "90% of its limit keys" in words(http.get("/coordination"))
