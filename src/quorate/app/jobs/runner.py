@@ -110,7 +110,9 @@ class Runner:
                 self.starting = 0
         for attempt in ended:
             del self._ended[attempt]
-        if not owned.closing:
+        if owned.closing:
+            self.wake()  # the slot may have come back during this step
+        else:
             self._unstarted.clear()
             self.due = min(self.due, again)
             for run in begin:

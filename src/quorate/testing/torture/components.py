@@ -142,7 +142,8 @@ async def work(url: str, name: str) -> None:
             async with aio.connect(url) as client:
                 ttl = max(TTL_SECONDS, client.capabilities.ttl_range[0])
                 async with app.run(client, name=name, listen="127.0.0.1:0", ttl=ttl, stop_seconds=5.0):
-                    send_reply({"running": True})
+                    with contextlib.suppress(BrokenPipeError):  # it was stopped while it started
+                        send_reply({"running": True})
                     await input_end
         except QuorateError as error:  # noqa: PERF203
             print(f"{name} cannot join: {error}", file=sys.stderr, flush=True)
