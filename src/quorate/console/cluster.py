@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -27,6 +28,8 @@ SLOW_DISK_SECONDS: Final = 0.1
 FULL_SHARE: Final = 0.8
 _LIMITS: Final = {"keys": Limit.KEYS, "bytes": Limit.STORE_BYTES, "sessions": Limit.SESSIONS}
 
+_log = logging.getLogger("quorate.console")
+
 
 @final
 class Monitor:
@@ -47,7 +50,11 @@ class Monitor:
         """Sample the cluster. Never returns."""
         while True:
             await asyncio.sleep(SAMPLE_SECONDS)
-            await self.sample()
+            try:
+                await self.sample()
+            except Exception:  # the last view must not pass for a current one
+                _log.exception("cannot read the status of the cluster")
+                self.alarms = ["The console cannot read the status of the members, so it is stale. See the log."]
 
     async def sample(self) -> None:
         """Check for a quorum, and ask the members."""
@@ -101,7 +108,7 @@ class Monitor:
         return [
             {"name": limit.name.lower(), "used": member["store"][field], "limit": member["limits"][str(limit.value)]}
             for field, limit in _LIMITS.items()
-            if "limits" in member and "store" in member
+            if field in member.get("store", ()) and str(limit.value) in member.get("limits", ())  # not in Quorate 0.1
         ]
 
     def _find_alarms(self) -> Iterator[str]:
