@@ -20,6 +20,7 @@ __all__ = ["Node", "local"]
 class Node:
     """Like :class:`quorate.Node`, with the same arguments: ``async with Node(...) as node``.
 
+    >>> import asyncio
     >>> import quorate.aio
     >>> async def example():
     ...     async with quorate.aio.Node("a", durability="memory") as node:
