@@ -114,6 +114,9 @@ async def take(words: Iterable[str]) -> Counter[str]:
 
 
 async def run(url: str | None, words: list[str], kills: int, workers: int) -> int:
+    if task := asyncio.current_task():  # a signal cancels the run, which then stops its processes
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     expected = Counter(words)
     async with contextlib.AsyncExitStack() as stack:
         cluster = None
@@ -151,7 +154,6 @@ def main() -> int:
     options = parser.parse_args()
     if options.workers < 2:
         parser.error(f"invalid --workers {options.workers}: expected at least 2, so that one can take over")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
     words: list[str] = []
     try:
         for path in options.file:
@@ -163,7 +165,7 @@ def main() -> int:
     except quorate.QuorateError as error:
         print(f"not finished: {error}", file=sys.stderr)
         return 1
-    except KeyboardInterrupt:
+    except asyncio.CancelledError:
         return 130
 
 
