@@ -94,6 +94,8 @@ class ServiceBackend:
         self._given_label = label
         self._callbacks: list[Callable[[State], None]] = []
         self._begin()
+        # Start the thread now. A signal handler that interrupted its start would wait in vain for its own requests.
+        self._background.call(lambda: None)
         _living.add(self)
 
     def _begin(self) -> None:
@@ -157,6 +159,7 @@ class ServiceBackend:
     def _new_session(self, ttl: float, label: str, use: Use) -> ServiceSession:
         client_session = ServiceSession(self, ttl, label or self._label, use)
         self._client_sessions[client_session.id] = client_session
+        self._open()  # close() may have run in between, without seeing this session
         return client_session
 
     def direct_session(self, command: bytes) -> None:

@@ -179,7 +179,10 @@ class ServiceSession:
                 f"the session is over: {self.loss or self.state}", outcome=NotHappened("nothing was sent")
             )
         self._requests.append(request)
-        self._start()
+        if self.state in ("opening", "open"):
+            self._start()
+        else:  # it has ended in between
+            self._refuse()
         return request
 
     def submit_many(self, commands: list[bytes], timeout: float) -> Reply[list[bytes | QuorateError]]:
@@ -197,13 +200,14 @@ class ServiceSession:
     def close(self, timeout: float) -> Reply[None]:
         if self._closing is None:
             closing = self._closing = Reply(timeout)
-            if self.state == "lost":
+            if self.state in ("lost", "closed"):
                 closing.set(None)
             elif self._is_active:
                 self._start()
             else:
                 self.state = "closed"
-                self.readable.fail(SessionLost("the session is closed"))
+                for reply in (self.readable, self.ready, self.opening):
+                    reply.fail(SessionLost("the session is closed", outcome=NotHappened("nothing was sent")))
                 (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
         return self._closing
 
@@ -285,9 +289,10 @@ class ServiceSession:
 
     def _refuse(self) -> None:
         """Fail all queued requests."""
-        while self._requests:
-            request = self._requests.popleft()
-            request.fail(SessionLost(f"the session was lost: {self.loss}", outcome=NotHappened("nothing was sent")))
+        words = f"the session was lost: {self.loss or self.state}"
+        with contextlib.suppress(IndexError):  # another thread may empty the queue too
+            while True:
+                self._requests.popleft().fail(SessionLost(words, outcome=NotHappened("nothing was sent")))
 
     # Running commands, one after the other
 
@@ -325,6 +330,7 @@ class ServiceSession:
             self._current = {}
         if self._closing is not None and self.state == "open":
             self.state = "closing"
+            self._refuse()
             yield session.close()
             self.state = "closed"
             self._closing.set(None)
