@@ -74,7 +74,15 @@ _answers: Final[weakref.WeakKeyDictionary[Any, _Answers]] = weakref.WeakKeyDicti
 """By hub. gevent has one hub for each native thread."""
 
 
+_self_cancelled: Final[set[Any]] = set()
+"""Greenlets that canceled their own task. Like tasks of asyncio, they end when they next wait for an answer. A kill
+could strike at any patched lock before that, for example while they report a lost permit."""
+
+
 def _wait(answer: Answer, timeout: float | None) -> Any:
+    if _self_cancelled and (current := sys.modules["gevent"].getcurrent()) in _self_cancelled:
+        _self_cancelled.discard(current)
+        raise sys.modules["gevent"].GreenletExit
     if not isinstance(answer, PendingReply):
         return answer.wait(timeout)  # of another service, whose locks gevent has patched
     hub = sys.modules["gevent"].get_hub()
@@ -96,7 +104,10 @@ class _GreenletTask:
     def cancel(self) -> None:
         if not self.cancelled and not self.done:
             self.cancelled = True
-            self.greenlet.kill(block=False)  # by GreenletExit, where it waits
+            if self.greenlet is not sys.modules["gevent"].getcurrent():
+                self.greenlet.kill(block=False)  # by GreenletExit, where it waits
+            else:
+                _self_cancelled.add(self.greenlet)
 
 
 @final
@@ -155,6 +166,7 @@ class GreenletLoop:
 
         def ended(_: Any) -> None:
             task.done = True
+            _self_cancelled.discard(task.greenlet)
             self._tasks.pop(id(task), None)
 
         self._tasks[id(task)] = task
