@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import hashlib
+import logging
 import os
 import random
 import signal
@@ -60,6 +61,17 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         with contextlib.suppress(ValueError):  # raised outside the main thread
             signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True)
+def _restore_logger() -> Generator[None]:
+    """Undo the logging setup of a command that ran in this process. It would hide records from later tests."""
+    log = logging.getLogger("quorate")
+    handlers, propagate, level = log.handlers[:], log.propagate, log.level
+    yield
+    if log.propagate != propagate:
+        log.handlers[:], log.propagate = handlers, propagate
+        log.setLevel(level)
 
 
 class ShuffledFolder(pytest.Dir):

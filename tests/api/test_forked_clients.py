@@ -75,6 +75,7 @@ def test_child_cannot_use_or_end_the_sessions_of_its_parent(client: quorate.Clie
         assert client.get("entry") is not None
 
 
+@pytest.mark.native  # the child exits with a sticky lock, which other services keep for its lease
 def test_locks_made_before_a_fork_work_in_the_child(client: quorate.Client) -> None:
     handles = {
         "lock": client.lock("lock"),

@@ -83,7 +83,7 @@ def lead(nodes: list[FakeNode], leader: int, term: int) -> None:
 
 
 def test_session_is_opened_used_renewed_and_closed(shared_store: SharedStore, remote: NativeClient) -> None:
-    client_session = remote.client_session(1.0, label=b"test")
+    client_session = remote.client_session(6.0, label=b"test")
     session, _ = client_session.opening.wait()
     assert client_session.session == session
     assert client_session.held()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -43,7 +43,7 @@ def parse_limit(text: str) -> tuple[str, int]:
     return limit, int(re.sub("[,_]", "", found[1])) * units[found[2].lower()]
 
 
-class LimitOption(click.ParamType[Any]):
+class LimitOption(click.ParamType[Any] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]
     """An argument ``NAME=VALUE``."""
 
     name = "name=value"

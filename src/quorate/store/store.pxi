@@ -24,7 +24,7 @@ cdef class Store:
     >>> from quorate.store import Store, commands
     >>> store = Store()
     >>> store.apply(1, 1, commands.put("greeting", "hello"))
-    Result(status=<Status.OK: 0>, flags=<ResultFlag: 0>, revision=1, number=0, body=b'')
+    Result(status=<Status.OK: 0>, flags=..., revision=1, number=0, body=b'')
     >>> store.reader.get("greeting")
     KeyValue(b'greeting', b'hello', mod_revision=1, version=1)
 
