@@ -100,6 +100,7 @@ class ServiceBackend:
 
     def _begin(self) -> None:
         """Initialize everything that belongs to this process. A forked child calls it again."""
+        self._process = os.getpid()
         self.service = self._connect()
         self._label = self._given_label or own_label()
         self._background = _background()
@@ -120,7 +121,7 @@ class ServiceBackend:
 
     def begin_in_child(self) -> None:
         """Forget the connections and sessions of the parent process."""
-        if not self._closed:
+        if not self._closed and self._process != os.getpid():
             for end in self._ends:
                 end.detach()
             self._begin()
@@ -132,6 +133,7 @@ class ServiceBackend:
 
     @property
     def background(self) -> BackgroundLoop:
+        self.begin_in_child()  # the hook of a live ring runs before this module's, which is imported later
         return self._background
 
     # Keys of this package
@@ -548,7 +550,7 @@ class ServiceBackend:
         self._background.ends = True
         self._closed = True
         self._callbacks.clear()
-        for mirror, stop in self._mirrors.values():
+        for mirror, stop in list(self._mirrors.values()):
             stop()
             mirror.ended()
         self._mirrors.clear()

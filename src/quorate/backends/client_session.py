@@ -198,18 +198,17 @@ class ServiceSession:
         return found
 
     def close(self, timeout: float) -> Reply[None]:
-        if self._closing is None:
-            closing = self._closing = Reply(timeout)
-            if self.state in ("lost", "closed"):
-                closing.set(None)
-            elif self._is_active:
-                self._start()
-            else:
-                self.state = "closed"
-                for reply in (self.readable, self.ready, self.opening):
-                    reply.fail(SessionLost("the session is closed", outcome=NotHappened("nothing was sent")))
-                (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
-        return self._closing
+        closing = self._closing = self._closing or Reply(timeout)
+        if self.state in ("lost", "closed"):
+            closing.set(None)
+        elif self._is_active:
+            self._start()
+        else:
+            self.state = "closed"
+            for reply in (self.readable, self.ready, self.opening):
+                reply.fail(SessionLost("the session is closed", outcome=NotHappened("nothing was sent")))
+            (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
+        return closing
 
     # Opening and losing the session
 

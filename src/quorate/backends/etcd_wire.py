@@ -154,7 +154,7 @@ def _error_of(status: Status) -> QuorateError:
     if "lease not found" in words:
         return SessionLost("etcd has ended the session")
     if "too large" in words or "too many operations" in words or "larger than max" in words:
-        return LimitExceeded(f"{said}; write less at once, or raise the limit of the servers")
+        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {words}; write less, or raise its limit")
     if "database space exceeded" in words:
         return NoSpace(f"{said}; compact and defragment it, and disarm its alarm")
     if status.code in REFUSALS or "mvcc: required revision" in words:
