@@ -130,6 +130,19 @@ def test_lost_holder_keeps_only_its_units_of_a_semaphore(client, other):
         permit.release()
 
 
+def test_guard_key_is_not_requested_while_it_has_an_owner(client, other, monkeypatch):
+    """Consul checks the lock delay before it orders a write, so a request that meets the owner's end would succeed."""
+    lock = other.lock("x", lease=LONG_LEASE)
+    assert lock.acquire()
+    lose(other, LONG_LEASE)
+    agents, paths = client._core.backend.service.agents, []
+    with client.lock("opens the session"), monkeypatch.context() as patch:
+        send = agents.ask
+        patch.setattr(agents, "ask", lambda method, path, body=None: paths.append(path) or send(method, path, body))
+        assert not client.lock("x").acquire(0)
+    assert "/v1/txn" not in paths
+
+
 def test_lease_beyond_the_longest_lock_delay_is_waited_for(client, other, monkeypatch):
     monkeypatch.setattr("quorate.backends.consul_guard.DELAY_SECONDS_MOST", 1.0)
     lock = other.lock("x", lease=3.0)

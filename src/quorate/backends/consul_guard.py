@@ -143,11 +143,16 @@ class Guard:
     def remove_marker(self, marker: Row, owner: int, was_held: bool) -> Flow[bool]:
         """See :class:`~quorate.backends.service.MarkingSession`."""
         delete = _operation("delete", marker.key)
-        mark = b"%ssessions/%016x" % (self._service.own, owner)
-        # If the owner's session is alive, an operator has released the permit by force.
-        if not was_held or (yield self._session.get([mark], fresh=True)).rows[0].exists:
-            return not (yield from self._transact([delete]))
         key = self._guard_key(owner)
+        mark, guard = (
+            yield self._session.get([b"%ssessions/%016x" % (self._service.own, owner), key], fresh=True)
+        ).rows
+        # If the owner's session is alive, an operator has released the permit by force.
+        if not was_held or mark.exists:
+            return not (yield from self._transact([delete]))
+        if guard.exists:
+            # Consul checks the delay before it orders a write. An attempt would succeed if the companion ended between.
+            return False
         take_guard = [_operation("lock", key, Session=self._session.name), _operation("delete", key)]
         rest = int(marker.value.partition(b" ")[0]) / 1000 - DELAY_SECONDS_MOST
         if rest <= 0:
