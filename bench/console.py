@@ -26,7 +26,7 @@ from quorate.cli.console import console_beside
 from quorate.testing import ProcessCluster
 
 PAGES = ("/", "/app", "/component", "/component?search=0000500", "/jobs", "/coordination?prefix=.quorate/app/b/state/")
-ROUNDS = 40
+ROUNDS = 100
 SLOTS = 256
 
 app = q.App("b")

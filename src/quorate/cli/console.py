@@ -76,6 +76,7 @@ def console(
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for commands in the background
     with _listen(listen, insecure) as listener, contextlib.suppress(KeyboardInterrupt):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a body waits for the ACK of its headers
         asyncio.run(serve(listener))
 
 
