@@ -135,7 +135,7 @@ def test_dropped_client_ends_its_threads_and_sessions(plain_url: str) -> None:
         before = threading.active_count()
         use()
         until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
-        until(lambda: not client.group("workers").members(), 30)
+        until(lambda: not client.group("workers").members(), 60)  # Consul needs up to 20 s
 
 
 def test_threads_end_when_a_service_with_open_sessions_is_closed(plain_url: str) -> None:
