@@ -67,7 +67,7 @@ class Caller:
     def __init__(self, watcher: TableWatcher, peers: Peers, extensions: Extensions) -> None:
         self._name = os.urandom(8).hex()  # see CallId
         self._extensions = extensions
-        self._observers = extensions.observers
+        self._injectors = extensions.injectors
         self._classes: dict[Definition, type[Reference]] = {}
         self._loop = asyncio.get_running_loop()
         self._thread = get_ident()  # asking for the running loop costs a system call before Python 3.12
@@ -115,7 +115,7 @@ class Caller:
         try:
             data = method.encode_arguments(arguments, named)
             call = Call(0, method.path, reference.key, reference.slot, 0, reference.timeout, data)
-            if self._observers or current_headers.get():
+            if self._injectors or current_headers.get():
                 call.extra = Extra(self._extensions.outgoing_headers())
             context = current.get()
             call_id = _call_id(context, reference, method) if method.is_exactly_once else None

@@ -38,7 +38,7 @@ class Invocation(Context):
     is_transaction = False
     is_answered = False
     info: CallInfo | None = None
-    """Set if the app has middleware or observers."""
+    """Set if the app has middleware."""
     observers: Sequence[Finish] = ()
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:

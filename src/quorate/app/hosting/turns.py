@@ -213,8 +213,10 @@ class Turns:
         if invocation.kind != "hook":
             headers = MappingProxyType(invocation.headers or {})
             component = self.state.definition.name
-            invocation.info = CallInfo(invocation.kind, component, self.component.key, invocation.name, headers)
-            invocation.observers = self._extensions.observe(invocation.info)
+            info = CallInfo(invocation.kind, component, self.component.key, invocation.name, headers)
+            invocation.observers = self._extensions.observe(info)
+            if self._extensions.middleware:
+                invocation.info = info
 
     def _explain(self, invocation: Invocation, raised: BaseException) -> QuorateError | None:
         """Return the error for what an invocation has raised."""
