@@ -262,6 +262,8 @@ class Connection(asyncio.BufferedProtocol):
     def connection_lost(self, error: Exception | None) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
         self.open = False
+        if self._transport is not None:
+            self._transport.close()  # Python 3.10 warns about a TLS transport that only the peer has closed
         self._long.clear()
         self._closed(self)
 
