@@ -16,8 +16,8 @@ from quorate.app.hosting.timers import Timer
 from quorate.app.hosting.turns import Facilities, Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
+from quorate.app.model.exceptions import is_outage
 from quorate.app.state.view import StateView
-from quorate.app.transport.failures import is_outage
 from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
 
 __all__ = ["Activation"]

@@ -119,12 +119,16 @@ class Agenda:
             if is_certain and entry.kind == "reminder":
                 self._chores.discard(chore)
                 self._forget_failures(chore)
-            if entry.due is not None and chore not in self._failures:
+            if entry.due is not None and not self._is_pausing(chore):
                 if not entry.due and self._has_room():  # then nothing else is waiting for room
                     self._dispatch(chore)
                 else:
                     self._add(chore, entry.due)
                     self._advance()
+
+    def _is_pausing(self, chore: Chore) -> bool:
+        """Return whether a chore waits for its next try. A try that is running may have missed a new message."""
+        return chore in self._failures and not (chore.kind == "message" and chore in self._lanes)
 
     def _has_room(self) -> bool:
         return self._weight < STARTING_MAX and len(self._lanes) < RUNNING_MAX
@@ -187,7 +191,7 @@ class Agenda:
                 return
             if entry.due > until:
                 self._unread.add(owned, entry.due - RETRY_SECONDS)
-            elif chore not in self._failures:
+            elif not self._is_pausing(chore):
                 self._add(chore, entry.due)
             self._advance()
             while len(self._chores) >= OVERDUE_MAX and self._chores.count_due(self._clock.now()) >= OVERDUE_MAX:

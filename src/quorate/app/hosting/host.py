@@ -155,6 +155,8 @@ class Host:
         call = incoming.call
         name = incoming.method.component
         text = f"{describe(self._definitions[name], call.key, call.slot)} does not belong to this worker"
+        if not self.is_alive():
+            text += ", which has lost contact with the cluster; see `quorate status`"
         claim = self._lost.get((name, call.slot), (0, None))[1]
         return Moved(text) if claim is None or claim.epoch <= call.epoch else MovedTo(text, claim)
 

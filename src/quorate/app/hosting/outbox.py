@@ -20,12 +20,12 @@ from quorate.app.calling.reference import target_of
 from quorate.app.hosting.incoming import MESSAGE_SECONDS
 from quorate.app.hosting.problems import Problems
 from quorate.app.model.definition import Definition
+from quorate.app.model.exceptions import is_outage
 from quorate.app.model.slots import place_of
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.store import Entry
-from quorate.app.transport.failures import is_outage
 from quorate.app.transport.wire import Call, Extra
 from quorate.client.keys import prefix_end
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, QuorateError, Unsupported

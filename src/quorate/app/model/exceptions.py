@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
+import math
 import signal
 import threading
 from typing import Any, final, get_type_hints
@@ -14,9 +15,17 @@ import msgspec
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
 from quorate.errors import CallFailed, ConfigError, QuorateError
 
-__all__ = ["Exceptions"]
+__all__ = ["Exceptions", "is_outage"]
 
 _log = logging.getLogger("quorate.app")
+
+
+def is_outage(error: CallFailed) -> bool:
+    """Return whether user code failed only because the store or another component was not available."""
+    return error.original.type in (
+        "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded",
+        "RequestTimeout", "Unreachable",
+    )  # fmt: skip
 
 
 @final
@@ -25,6 +34,7 @@ class Exceptions:
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
+        self._outage_logged_at = -math.inf
         self._classes: dict[str, type[Exception]] = {}
 
     def declare(self, cls: type[Exception]) -> None:

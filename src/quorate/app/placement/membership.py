@@ -113,7 +113,6 @@ class Membership:
 
     async def start(self) -> None:
         """Join the app. Raises ConfigError if the cluster knows different declarations of the components."""
-        self._check_declarations()
         self._watcher.listen(self._changed.set)
         self._session = await self._join()
         self._task = asyncio.get_running_loop().create_task(self._run(), name="quorate.app worker")
@@ -127,14 +126,19 @@ class Membership:
                     "that ran this app before: declare it the same, or give one of them another name"
                 )
 
+    async def _check_app(self) -> None:
+        """Raise ConfigError if a component was removed or the state migrated, perhaps while this worker was paused."""
+        self._check_declarations()
+        if self._check is not None:
+            await self._check()
+
     async def _join(self) -> Session:
         """Open a session and register the worker with it."""
+        await self._check_app()
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
             await self._register_name(session)
-            self._check_declarations()  # a component may have been removed meanwhile
-            if self._check is not None:  # the state may have been migrated while this worker was paused
-                await self._check()
+            await self._check_app()  # again, because an operator looks for workers only after changing the app
         except BaseException:
             await session.close()
             raise
@@ -229,7 +233,7 @@ class Membership:
                     self._session = await self._join()
                 except QuorateError as error:  # noqa: PERF203
                     _log.warning("the worker %s cannot join: %s", self.worker.name, error)
-                    await asyncio.sleep(RETRY_SECONDS)
+                    await asyncio.sleep(REPORT_SECONDS if isinstance(error, ConfigError) else RETRY_SECONDS)
             _log.info("the worker %s has joined again", self.worker.name)
 
     async def _limit_session(self, session: Session) -> None:

@@ -337,15 +337,16 @@ class KeyState:
                         del cache[next(iter(cache))]
 
     def _fail(self, batch: Batch, cause: BaseException) -> None:
+        size, size_max = batch.size + len(batch.data or b""), self.slot.storage.store.value_max
         if isinstance(cause, Moved):
             error: QuorateError = Moved(
                 f"{self.shown} does not belong to this worker any more (epoch {self.slot.epoch}), or another program "
                 "has changed its stored state; nothing was written"
             )
-        elif (
-            isinstance(cause, LimitExceeded) and batch.size + len(batch.data or b"") > self.slot.storage.store.value_max
-        ):
-            error = TooLarge(*cause.args)
+        elif isinstance(cause, LimitExceeded) and size > size_max:
+            error = TooLarge(
+                f"a commit of {self.shown} has {size} bytes, but the store takes about {size_max} bytes: {cause}"
+            )
         elif isinstance(cause, QuorateError):
             error = cause
         else:

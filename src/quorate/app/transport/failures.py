@@ -9,7 +9,7 @@ from quorate.app.model.slots import Claim
 from quorate.app.transport.wire import Failure
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["MovedTo", "decode_error", "encode_error", "is_outage"]
+__all__ = ["MovedTo", "decode_error", "encode_error"]
 
 TEXT_MAX: Final = 100_000
 
@@ -34,14 +34,6 @@ class MovedTo(Moved):
     def __init__(self, text: str, claim: Claim) -> None:
         super().__init__(text)
         self.claim = claim
-
-
-def is_outage(error: CallFailed) -> bool:
-    """Return whether user code failed only because the store or another component was not available."""
-    return error.original.type in (
-        "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded",
-        "RequestTimeout", "Unreachable",
-    )  # fmt: skip
 
 
 def encode_error(id: int, error: QuorateError) -> Failure:

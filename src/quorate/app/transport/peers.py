@@ -259,6 +259,8 @@ class Peers:
             raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
+        if isinstance(task.exception(), Unreachable):  # each caller adds its key to the message
+            raise Unreachable(str(task.exception()))
         return task.result()
 
     def _opened(self, address: str, task: asyncio.Task[Peer]) -> None:
