@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from datetime import timedelta
 from pathlib import Path
 
@@ -125,6 +126,7 @@ async def test_state_maps_reminders_and_messages_are_stored_together_or_not_at_a
         assert (error is not None) == (fate in ("raises", "too large")), repr(error)
     if fate == "too large":
         assert error.type == "LimitExceeded"
+        assert re.search(r"\d bytes", error.text), error.text
     count = int(error is None)
     assert (await anna.get(), await anna.count_sent(), await rig.count_rows("reminders")) == (-5 * count, count, count)
     await anna.pay(100)  # arrives after all earlier messages

@@ -209,3 +209,21 @@ async def test_full_outbox_refuses_the_whole_call_of_its_sender(rig, monkeypatch
     await until(lambda: rig.count_rows("timed"), 0)
     await mailbox.at("a").post("b", [5, 6, 7])
     await until(inbox.at("b").received, [1, 2, 5, 6, 7])
+
+
+@rigged
+async def test_message_that_is_sent_during_a_retry_is_delivered(rig):
+    gate, attempts = Gate(), itertools.count()
+
+    async def fail_once(number):
+        if next(attempts) == 0:
+            raise ValueError
+        await gate.wait()
+
+    mailbox, inbox = declare(rig, fail_once)
+    await rig.start()
+    await mailbox.at("a").post("b", [1])
+    await gate.reached()
+    await mailbox.at("a").post("b", [2])
+    gate.open()
+    await until(inbox.at("b").received, [1, 2])

@@ -1,0 +1,73 @@
+"""Generated components with a fault at an await. This is a sample; tests/nightly/stories tries every fault at each."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from app.rig import ignore_unaccepted_sockets, rigged
+from app.stories.plot import Plot
+from app.stories.story import Story, mixed_faults, single_faults
+from quorate.app.calling import caller
+from quorate.app.hosting.incoming import Delivery, Incoming
+from quorate.app.model import functions
+from quorate.app.state.view import StateView
+
+
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 9))])
+@ignore_unaccepted_sockets()
+@rigged
+async def test_promises_hold_with_each_kind_of_fault(rig, seed):
+    plot = Plot(seed)
+    calm = await Story(rig.url, plot, {}).run()
+    plans = single_faults(sorted(calm.points))
+    random.Random(seed).shuffle(plans)
+    one_of_each = {fault: plan for plan in plans for fault in plan.values()}
+    plans = [*one_of_each.values(), *mixed_faults(calm.points, seed, 2)]
+    stories = []
+    for start in range(0, len(plans), 4):
+        stories += await asyncio.gather(*(Story(rig.url, plot, plan).run() for plan in plans[start : start + 4]))
+    reports = [story.report() for story in (calm, *stories) if story.referee.violations]
+    assert not reports, "\n".join(reports)
+    assert any(story.injected for story in stories)
+
+
+def cancel_with_caller(incoming):
+    if incoming.task is not None:
+        incoming.task.cancel()
+
+
+def ignore_outer_id(context, reference, method, call_id=caller._call_id):
+    return call_id(None, reference, method)
+
+
+async def find_nothing(*arguments):
+    return None
+
+
+# What to patch, the fault and the points to try it at, and the violation that must be reported.
+BUGS = {
+    "instance survives dropped writes": ((StateView, "mark_stale", lambda view: None), "raise", "put", "attributes"),
+    "inner call gets a new id": ((caller, "_call_id", ignore_outer_id), "crash", "call", "counted twice"),
+    "call ends with its caller": ((Incoming, "abandon", cancel_with_caller), "cancel", "start", "did not finish"),
+    "key ignores its thread": ((functions, "_run_in_thread", asyncio.to_thread), "timeout", "start", "overlap"),
+    "no receipts": ((Delivery, "_find_earlier", find_nothing), "raise", "store acknowledge b", "counted twice"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+@ignore_unaccepted_sockets()
+@rigged
+async def test_stories_find_a_bug_that_is_put_back(rig, bug, monkeypatch):
+    patch, fault, prefix, symptom = BUGS[bug]
+    monkeypatch.setattr(*patch)
+    for plot in map(Plot, range(1, 50)):
+        calm = await Story(rig.url, plot, {}).run()
+        for point in [point for point in calm.points if point.startswith(prefix)][:12]:
+            story = await Story(rig.url, plot, {point: fault}).run()
+            if any(symptom in violation for violation in story.referee.violations):
+                return
+    pytest.fail(f"no story reported {symptom!r}")
