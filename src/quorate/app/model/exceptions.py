@@ -8,6 +8,7 @@ import logging
 import math
 import signal
 import threading
+import time
 from typing import Any, final, get_type_hints
 
 import msgspec
@@ -59,7 +60,11 @@ class Exceptions:
             failure.__cause__, failure._declared = error.original, error._declared
         else:
             failure._declared = self._encode(error)
-        if not failure._declared:
+        if isinstance(error, QuorateError) and is_outage(failure):  # every retry of every key fails in the same way
+            if time.monotonic() >= self._outage_logged_at + 1.0:
+                self._outage_logged_at = time.monotonic()
+                _log.warning("%s", failure)
+        elif not failure._declared:
             _log.warning("%s", failure, exc_info=error)
         return failure
 
