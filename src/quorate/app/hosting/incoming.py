@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 import time
 from collections.abc import Awaitable, Callable
@@ -43,19 +44,17 @@ _NO_EXTRA: Final = Extra()
 class Incoming(Invocation):
     """A plain call or a read, and the base class of the others."""
 
-    is_started = False
-    """Whether the method has begun to run."""
+    __slots__ = ("call", "is_started", "method", "send")
 
     def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        Invocation.__init__(self, method.kind, method.name, method.timeout, time.monotonic() + call.seconds)
         self.call = call
         self.method = method
         self.send = send
-        self.kind = method.kind
-        self.name = method.name
         self.is_read = method.is_read
-        self.limit = method.timeout
         self.chain = call.chain
-        self.start_by = time.monotonic() + call.seconds
+        self.is_started = False
+        """Whether the method has begun to run."""
         if call.extra is not None:
             self.headers = call.extra.headers
 
@@ -64,7 +63,7 @@ class Incoming(Invocation):
         arguments = self._arguments()
         if self.info is None:
             return self.method.start(component, arguments)  # type: ignore[no-any-return]
-        return self.around(lambda: self.method.start(component, arguments))
+        return self.around(functools.partial(self.method.start, component, arguments))
 
     def _arguments(self) -> tuple[Any, ...]:
         try:
@@ -116,9 +115,11 @@ class Cast(Incoming):
 class Stream(Incoming):
     """Sends as many values as the caller has asked for."""
 
-    is_stream = True
-    _credits = CREDITS
-    _room: asyncio.Future[None] | None = None
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        super().__init__(call, method, send)
+        self.is_stream = True
+        self._credits = CREDITS
+        self._room: asyncio.Future[None] | None = None
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
@@ -153,11 +154,12 @@ class Stream(Incoming):
 class Idempotent(Incoming):
     """A transaction of its key, which runs unless its result is stored already."""
 
-    is_transaction = True
+    __slots__ = ("extra", "id")
 
     def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
         super().__init__(call, method, send)
         assert call.idempotency_key is not None, "an idempotent call has a key"
+        self.is_transaction = True
         self.extra = extra = call.extra or _NO_EXTRA
         expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
         self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)

@@ -27,19 +27,30 @@ class Refused(Exception):
 class Invocation(Context):
     """A call, read, cast, stream, message, reminder, timer or hook. Its activation decides when it runs."""
 
-    kind: str
-    name: str
-    start_by = math.inf
-    """It is dropped if its turn has not come by then. In seconds of ``time.monotonic()``."""
-    limit: float | None = None
-    """For how many seconds it may run. Without a limit of its own it is interrupted at ``start_by``."""
-    headers: dict[str, str] | None = None
-    is_stream = False
-    is_transaction = False
-    is_answered = False
-    info: CallInfo | None = None
-    """Set if the app has middleware."""
-    observers: Sequence[Finish] = ()
+    __slots__ = (
+        "headers",
+        "info",
+        "is_answered",
+        "is_stream",
+        "is_transaction",
+        "kind",
+        "limit",
+        "observers",
+        "start_by",
+    )
+
+    def __init__(self, kind: str, name: str, limit: float | None, start_by: float = math.inf) -> None:
+        Context.__init__(self, name)  # every call passes here, and super() is slow before Python 3.12
+        self.kind = kind
+        self.start_by = start_by
+        """It is dropped if its turn has not come by then. In seconds of ``time.monotonic()``."""
+        self.limit = limit
+        """For how many seconds it may run. Without a limit of its own it is interrupted at ``start_by``."""
+        self.headers: dict[str, str] | None = None
+        self.info: CallInfo | None = None
+        """Set if the app has middleware."""
+        self.observers: Sequence[Finish] = ()
+        self.is_stream = self.is_transaction = self.is_answered = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """Run the code."""
@@ -77,9 +88,7 @@ class Work(Invocation):
     def __init__(
         self, kind: str, name: str, limit: float, function: Callable[[Work, Component[Any], StateView], object]
     ) -> None:
-        self.kind = kind
-        self.name = name
-        self.limit = limit
+        super().__init__(kind, name, limit)
         self.outcome: asyncio.Future[QuorateError | None] = asyncio.Future()
         self._function = function
 

@@ -20,7 +20,8 @@ async def run_standalone(
 
     Middleware and observers see it as ``call``. Cancelling this coroutine cancels the function without waiting for it.
     """
-    context, extensions = Context(runtime, None if limit is None else time.monotonic() + limit), runtime.extensions
+    context, extensions = Context(where), runtime.extensions
+    context.runtime, context.deadline = runtime, None if limit is None else time.monotonic() + limit
 
     async def run() -> CallFailed | None:
         current.set(context)

@@ -13,12 +13,15 @@ import contextvars
 import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Coroutine, Generator
+from operator import attrgetter
 from typing import Any, Final, final
 
 from quorate.app.model.context import current
 from quorate.app.model.headers import current_headers
 
 __all__ = ["Tasks"]
+
+_ENDED: Final = object()
 
 
 class _Wrapper(Coroutine[Any, Any, Any]):
@@ -35,8 +38,12 @@ class _Wrapper(Coroutine[Any, Any, Any]):
     def __await__(self) -> Generator[Any, None, None]:
         raise TypeError("only its task runs this coroutine")
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.coroutine, name)  # debuggers and AnyIO inspect the coroutine of a task
+    # Debuggers and AnyIO inspect the coroutine of a task. __getattr__ would slow down all other attributes.
+    cr_await = property(attrgetter("coroutine.cr_await"))
+    cr_code = property(attrgetter("coroutine.cr_code"))
+    cr_frame = property(attrgetter("coroutine.cr_frame"))
+    cr_running = property(attrgetter("coroutine.cr_running"))
+    cr_suspended = property(attrgetter("coroutine.cr_suspended"))
 
 
 @final
@@ -128,18 +135,19 @@ class Tasks:
         if spare is None or spare.idle.done():
             spare = self._spare = _Spare(self.loop)
         spare.coroutine, context = coroutine, self._context.copy()
-        _enter_task(self.loop, spare.task)
-        references = sys.getrefcount(spare.task)
+        task = spare.task
+        references = sys.getrefcount(task)
+        _enter_task(self.loop, task)
         try:
-            awaited = context.run(coroutine.send, None)
-        except StopIteration:
-            if sys.getrefcount(spare.task) != references:  # the code has kept its task, and might cancel it later
+            awaited = context.run(next, coroutine.__await__(), _ENDED)  # cheaper than catching StopIteration
+        finally:
+            _leave_task(self.loop, task)
+        if awaited is _ENDED:
+            if sys.getrefcount(task) != references:  # the code has kept its task, and might cancel it later
                 spare.idle.cancel()
             return None
-        finally:
-            _leave_task(self.loop, spare.task)
         spare.adopt(awaited, context)
-        task, self._spare = spare.task, None
+        self._spare = None
         del spare.task  # no reference cycle is left for the garbage collector
         return task
 

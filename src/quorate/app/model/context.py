@@ -74,28 +74,30 @@ class Context:
     code does.
     """
 
-    runtime: Runtime
-    name = ""
-    deadline: float | None = None
-    """In seconds of ``time.monotonic()``."""
-    chain: tuple[str, ...] = ()
-    """The components that wait for this invocation, outermost first. A call to one of them would wait for itself."""
-    task: asyncio.Task[Any] | None = None
-    """None during the first step."""
-    call_id: CallId | None = None
-    barrier: Callable[[], Awaitable[None]] | None = None
-    """Set if the invocation can see changes that are not durable yet. Waits until they are."""
-    refusal: QuorateError | None = None
-    """Why its writes are refused."""
-    is_read = False
-    open_calls = 0
-    """How many of its nested idempotent calls may still be running."""
-    has_called = False
-    has_written = False
+    __slots__ = (
+        "barrier", "call_id", "chain", "deadline", "has_called", "has_written", "is_read", "name", "open_calls",
+        "refusal", "runtime", "task",
+    )  # fmt: skip
 
-    def __init__(self, runtime: Runtime, deadline: float | None = None) -> None:
-        self.runtime = runtime
-        self.deadline = deadline
+    runtime: Runtime
+    """Set when the code starts."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.deadline: float | None = None
+        """In seconds of ``time.monotonic()``."""
+        self.chain: tuple[str, ...] = ()
+        """The components that wait for this invocation, outermost first. Calling one of them would never end."""
+        self.task: asyncio.Task[Any] | None = None
+        """None during the first step."""
+        self.call_id: CallId | None = None
+        self.barrier: Callable[[], Awaitable[None]] | None = None
+        """Set if the invocation can see changes that are not durable yet. Waits until they are."""
+        self.refusal: QuorateError | None = None
+        """Why its writes are refused."""
+        self.open_calls = 0
+        """How many of its nested idempotent calls may still be running."""
+        self.is_read = self.has_called = self.has_written = False
 
 
 current: Final[ContextVar[Context | None]] = ContextVar("quorate.app", default=None)
