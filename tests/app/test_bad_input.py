@@ -228,7 +228,8 @@ def test_workers_have_to_agree_on_a_component() -> None:
             async with first.run(client):
                 second, Resized = version(8, "old")
                 with pytest.raises(
-                    ConfigError, match="Cart is sharded with 8 slots here, and sharded with 4 slots for"
+                    ConfigError,
+                    match=r"Cart is sharded with 8 slots here, and sharded with 4 slots for.*--slots Cart=8",
                 ):
                     await second.run(client).__aenter__()
                 async with second.connect(client):

@@ -121,9 +121,12 @@ class Membership:
         for name, declaration in self._declarations.items():
             stored = self._watcher.table.declarations.get(name, declaration)
             if stored != declaration:
+                advice = "give one of them another name"
+                if stored.kind == declaration.kind:
+                    advice = f"stop the app and run `quorate app migrate APP --slots {name}={declaration.slots}`"
                 raise ConfigError(
                     f"the component {name} is {_describe(declaration)} here, and {_describe(stored)} for the workers "
-                    "that ran this app before: declare it the same, or give one of them another name"
+                    f"that ran this app before: declare it the same, or {advice}"
                 )
 
     async def _check_app(self) -> None:
