@@ -17,11 +17,13 @@ import quorate.aio
 import quorate.app as q
 from app import ticks
 from quorate import ConfigError, InvalidArgument
+from quorate.app.jobs.job import create_job
 from quorate.app.jobs.record import Active, Policy, Record, advance, trigger
 from quorate.app.jobs.schedule import Cron, Every, Schedule
 from quorate.app.placement import membership
 
 MINUTE = Every(60)
+Tick = q.Run
 
 
 def step(
@@ -59,6 +61,19 @@ def test_run_that_overlaps_follows_the_policy(overlap: str, begun: int, waiting:
     if waiting:
         (second,) = step(record, 130, policy, ended={first.id: ""})
         assert second.due == 120
+
+
+def test_run_may_be_annotated_with_an_alias() -> None:
+    def report(tick): ...
+
+    report.__annotations__["tick"] = "Tick"
+    assert create_job("report", report, MINUTE, Policy()).takes_run
+
+
+def test_run_is_still_repeated_after_a_day_of_failures() -> None:
+    run = Active("run", 0, 0, attempt=1440, begun=True)
+    step(Record(after=0, active=[run]), 1, Policy(retry=10_000), ended={run.id: "OSError"})
+    assert (run.attempt, run.starts) == (1441, 61)
 
 
 def test_failed_run_is_repeated_under_its_id_with_growing_pauses() -> None:

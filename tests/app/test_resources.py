@@ -53,12 +53,12 @@ def test_fake_is_accepted_by_class():
 def test_two_attributes_never_share_a_resource_silently(caplog):
     named, both = {"primary": FIRST, "replica": SECOND}, {"primary": Pool, "replica": Pool}
     assert select(named, **both) == named
-    with pytest.raises(ConfigError, match=r"Cart\.primary and replica both get the first Pool: provide them by name"):
-        select([FIRST, SECOND], **both)
     with pytest.raises(ConfigError, match=r"Cart.replica needs a Pool.*there are: primary"):
         select({"primary": FIRST}, **both)
-    assert select([FIRST], **both) == dict.fromkeys(both, FIRST)
-    assert "both get the first Pool" in caplog.text
+    for listed in [FIRST], [FIRST, SECOND]:
+        caplog.clear()
+        assert select(listed, **both) == dict.fromkeys(both, FIRST)
+        assert "Cart.primary and replica both get the first Pool: provide them by name" in caplog.text
 
 
 def test_attribute_that_the_component_assigns_is_not_required():

@@ -12,7 +12,7 @@ from typing import Any
 from quorate.app.jobs.record import Policy
 from quorate.app.jobs.schedule import Schedule
 from quorate.app.model.functions import call_function
-from quorate.app.model.resources import Resources
+from quorate.app.model.resources import Resources, parameter_class
 
 __all__ = ["Job", "Run", "create_job"]
 
@@ -69,6 +69,7 @@ def create_job(name: str, function: Callable[..., Any], schedule: Schedule, poli
         and (
             first.name.strip("_") in ("run", "")
             or first.annotation is first.empty
+            or parameter_class(function, first) is Run
             or re.search(r"\b(Run|Any|object)\b", str(first.annotation)) is not None  # it may be postponed
         )
     )

@@ -158,7 +158,7 @@ def settle(record: Record, policy: Policy, now: float, ended: Mapping[str, str],
             if run.attempt > policy.retry:
                 record.end(run, "failed" if error else "interrupted", now, error or STOPPED)
             else:
-                run.starts = now + (min(2.0 ** (run.attempt - 1), BACKOFF_SECONDS_MAX) if error else 0.0)
+                run.starts = now + (min(2.0 ** min(run.attempt - 1, 16), BACKOFF_SECONDS_MAX) if error else 0.0)
                 run.error, run.failed_at = error or STOPPED, now
                 run.attempt += 1
                 run.begun = False

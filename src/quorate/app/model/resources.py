@@ -24,7 +24,7 @@ import msgspec
 from quorate.app.model.component import Component
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["Lifespan", "Provided", "Resources"]
+__all__ = ["Lifespan", "Provided", "Resources", "parameter_class"]
 
 Provided: TypeAlias = Mapping[Any, object] | Iterable[object]
 """A dict of resources by name or by class, or a list of resources that are found by their own types."""
@@ -71,12 +71,11 @@ class Resources:
 
     def for_function(self, function: Callable[..., Any], where: str, *, skip: int = 0) -> dict[str, object]:
         """Return keyword arguments for the parameters after the first ``skip``. Raises ConfigError."""
-        namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
         needs = []
         for parameter in list(inspect.signature(function).parameters.values())[skip:]:
             if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 is_required = parameter.default is parameter.empty
-                cls = _class_of(_resolve(parameter.annotation, namespace)) if is_required else None
+                cls = parameter_class(function, parameter) if is_required else None
                 needs.append(_Need(parameter.name, cls, is_required))
         return self._select(f"{where}: the parameter ", needs)
 
@@ -90,13 +89,10 @@ class Resources:
                 selected[name] = candidates[0]
                 first = first_names.setdefault(cls, name) if is_required else name
                 if first != name:
-                    text = (
-                        f"{prefix}{first} and {name} both get the first {cls.__name__}: provide them by name, as in "
-                        f"{{{first!r}: ..., {name!r}: ...}}"
-                    )
-                    if len(candidates) > 1:
-                        raise ConfigError(text)
-                    _log.warning("%s", text)
+                    _log.warning(
+                        "%s%s and %s both get the first %s: provide them by name, as in {%r: ..., %r: ...}",
+                        prefix, first, name, cls.__name__, first, name,
+                    )  # fmt: skip
             elif is_required:
                 names = ", ".join(key for key in self._keyed if isinstance(key, str))
                 raise ConfigError(
@@ -149,6 +145,12 @@ class Lifespan:
         except Exception as error:
             name = type(error).__name__
             raise CallFailed(f"{self._shown} failed, {when}: {name}: {error}", type=name, text=str(error)) from error
+
+
+def parameter_class(function: Callable[..., Any], parameter: inspect.Parameter) -> type | None:
+    """Return the class with which a parameter is annotated, or None."""
+    namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
+    return _class_of(_resolve(parameter.annotation, namespace))
 
 
 def _attributes(component: type[Component[Any]]) -> Iterable[_Need]:
