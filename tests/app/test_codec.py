@@ -1,8 +1,10 @@
 """One codec: what msgspec knows, pydantic models and declared classes, in calls, state, broadcasts and settings."""
 
+import asyncio
 import dataclasses
 import enum
 import os
+import re
 import subprocess
 import sys
 from collections import deque
@@ -99,6 +101,16 @@ class Mixed:
     share: Fraction
 
 
+@dataclasses.dataclass
+class Visit:
+    login: Login
+
+
+@pydantic.dataclasses.dataclass
+class Badge:
+    code: int = Field(0, exclude=True)
+
+
 PRICE, LOGIN = Price(amountInCents=5), Login(password="hunter2", hashed="abc")
 MODELS = [
     PRICE,
@@ -108,6 +120,8 @@ MODELS = [
     ),
     Box[dict[str, list[Login]]](item={"a": [LOGIN]}),
     pydantic.RootModel[list[Login]]([LOGIN]),
+    Box[Visit](item=Visit(LOGIN)),
+    Box[Badge](item=Badge(7)),
     Crossed(a=1, b=2),
     Dog(friend=Dog()),
     Open(other=[1]),
@@ -134,6 +148,16 @@ def test_value_arrives_whole(annotation, value):
     copy = codec.decode(codec.encode(value), annotation)
     assert copy == value
     assert codec.digest(copy) == codec.digest(value)
+
+
+def test_state_that_would_be_read_as_another_model_is_refused():
+    payment, refund = (pydantic.create_model(name, cents=int) for name in ("Payment", "Refund"))
+    ledger, codec = Box[dict[str, list[payment | refund]]], Codec()
+    value = ledger(item={"anna": [payment(cents=5)]})
+    assert codec.decode(codec.encode_state(value), ledger) == value
+    value.item["anna"].append(refund(cents=5))
+    with pytest.raises(ValueError, match="Refund would be read back as Payment"):
+        codec.encode_state(value)
 
 
 def test_partial_update_stays_partial():
@@ -250,15 +274,30 @@ def app_with(parameter=int, result=int, key=str):
     ("types", "message"),
     [
         ({"parameter": list[Mixed]}, r"Thing.echo\(\), the parameter 'value': Fraction cannot be .* app.codec\("),
-        ({"parameter": Fraction | Path}, r"Thing.echo\(\), the parameter 'value': .*unions"),
         ({"result": dict[str, Path]}, r"Thing.echo\(\), the result: Path cannot be encoded"),
         ({"result": Box[Opaque]}, "contains slice, which pydantic cannot encode"),
         ({"result": Box[Literal[Color.RED]]}, r"contains Literal\[Color.RED\]"),
         ({"result": Box[frozenset[Cat]]}, "contains a set of models"),
+    ],
+)
+def test_type_without_an_encoding_is_reported_at_the_start(types, message, caplog):
+    play(app_with(**types)[0], lambda: asyncio.sleep(0))
+    assert re.search(message, caplog.text)
+
+
+def test_method_works_while_its_values_avoid_the_type_without_an_encoding():
+    app, thing = app_with(list[Path], list[Path])
+    assert play(app, lambda: thing.at("a", timeout=60).echo([])) == []
+
+
+@pytest.mark.parametrize(
+    ("types", "message"),
+    [
+        ({"parameter": Fraction | Path}, r"Thing.echo\(\), the parameter 'value': .*unions"),
         ({"key": Cat}, "Thing cannot have keys of type Cat"),
     ],
 )
-def test_type_without_an_encoding_is_reported_at_the_start(types, message):
+def test_unusable_declaration_is_refused_at_the_start(types, message):
     with pytest.raises(ConfigError, match=message):
         play(app_with(**types)[0], pytest.fail)
 

@@ -6,10 +6,11 @@ fields, like a dataclass: aliases belong to the program's own API, and may chang
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -19,7 +20,7 @@ from uuid import UUID
 
 from quorate.errors import ConfigError
 
-__all__ = ["dump", "is_model", "is_pydantic", "opaque_parts", "validate"]
+__all__ = ["check_classes", "dump", "is_model", "is_pydantic", "opaque_parts", "validate"]
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _ENCODABLE: Final = (date, time, timedelta, Decimal, UUID, Enum, bytearray)
@@ -61,6 +62,8 @@ def _complete(value: Any, dumped: Any) -> Any:
             return _complete(value.root, dumped)
         if isinstance(dumped, dict):
             return _complete_fields(value, dumped)
+    if dataclasses.is_dataclass(value) and isinstance(dumped, dict):
+        return _complete_fields(value, dumped)
     if isinstance(dumped, dict):
         items = value if isinstance(value, dict) else {}
         return {_complete(None, key): _complete(items.get(key), item) for key, item in dumped.items()}
@@ -77,13 +80,46 @@ def _complete(value: Any, dumped: Any) -> Any:
 
 
 def _complete_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
-    values = vars(model)
-    for name, field in model.__pydantic_fields__.items():
-        if field.default is None and values.get(name) is None and name not in model.model_fields_set:
+    values = _field_values(model)
+    given = getattr(model, "model_fields_set", values)
+    for name, field in getattr(model, "__pydantic_fields__", {}).items():
+        if field.default is None and values.get(name) is None and name not in given:
             dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
         elif name in values and (field.exclude or getattr(field, "exclude_if", None)):
             dumped.setdefault(name, values[name])
     return {name: _complete(values.get(name), item) for name, item in dumped.items()}
+
+
+def _field_values(model: Any) -> dict[str, Any]:
+    if dataclasses.is_dataclass(model):  # it may have slots
+        return {field.name: getattr(model, field.name, None) for field in dataclasses.fields(model)}
+    values: dict[str, Any] = vars(model)
+    return values
+
+
+def check_classes(value: Any, copy: Any) -> None:
+    """Raise ValueError if a model in a value has become an unrelated one in its decoded copy, as it can in a union."""
+    before, after = Counter(_model_classes(value)), Counter(_model_classes(copy))  # a validator may reorder items
+    gained = tuple(after - before)
+    for lost in before - after:
+        if gained and not issubclass(lost, gained):
+            raise ValueError(
+                f"{lost.__name__} would be read back as {gained[0].__name__}: give each model of a union a field that "
+                "tells it apart, such as `kind: Literal[...]`"
+            )
+
+
+def _model_classes(value: Any) -> Iterator[type]:
+    parts = [value]
+    while parts:
+        part = parts.pop()
+        if type(part) in _SCALARS:
+            continue
+        if isinstance(part, (dict, list, tuple, deque)):
+            parts += part.values() if isinstance(part, dict) else part
+        elif is_model(type(part)):
+            yield part.__pydantic_generic_metadata__["origin"] or type(part)
+            parts += vars(part).values()
 
 
 def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:

@@ -89,7 +89,9 @@ class Codec:
 
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
         data = self.encode(value)
-        self.from_plain(type(value), msgspec.msgpack.decode(data))
+        copy = self.from_plain(type(value), msgspec.msgpack.decode(data))
+        if self._converter(type(value)) is None:
+            models.check_classes(value, copy)
         return msgspec.Raw(data)
 
     # Decoding

@@ -108,7 +108,7 @@ class Definition:
         return self._methods
 
     def check_types(self) -> None:
-        """Raise ConfigError if the keys, or the values of a method, cannot be encoded."""
+        """Raise ConfigError if the keys cannot be encoded, and warn if the values of a method cannot."""
         for cls in custom_classes(self.key_type):
             raise ConfigError(
                 f"{self.name} cannot have keys of type {cls.__name__}, because the bytes of a key must never change: "

@@ -213,26 +213,30 @@ class Method:
             self._all_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             self._result: Final = codec.decoder(result)
         except (NameError, TypeError) as error:
-            if isinstance(error, TypeError) and self._types:
-                self.check_types()  # names the parameter
+            if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
+                raise ConfigError("; ".join(problems)) from None
             raise ConfigError(
                 f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
                 "define them at the top level of a module"
             ) from error
 
     def check_types(self) -> None:
-        """Raise ConfigError for a parameter or a result that cannot be encoded. All codecs must be declared by now."""
-        checks = [
-            (f"the parameter {parameter.name!r}", self._types.get(parameter.name, Any), parameter.default is None)
-            for parameter in self._parameters
-        ]
-        for part, annotation, can_be_omitted in (*checks, ("the result", self._result_type, self.is_cast)):
+        """Warn about each parameter or result that cannot be encoded. All codecs must be declared by now.
+
+        The program may still work: it may never call the method, or always leave that field empty.
+        """
+        for problem in self._type_problems():
+            _log.warning("%s", problem)
+
+    def _type_problems(self) -> list[str]:
+        parts = {f"the parameter {name!r}": self._types.get(name, Any) for name in self._names}
+        problems = []
+        for part, annotation in (*parts.items(), ("the result", self._result_type)):
             try:
                 self._codec.check(annotation)
             except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
-                if not can_be_omitted:
-                    raise ConfigError(f"{self.shown}, {part}: {error}") from None
-                _log.warning("%s, %s: %s", self.shown, part, error)
+                problems.append(f"{self.shown}, {part}: {error}")
+        return problems
 
     def _field(self, parameter: inspect.Parameter, type: Any) -> tuple[Any, ...]:
         if parameter.default is parameter.empty:
