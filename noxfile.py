@@ -60,7 +60,7 @@ def lowest(session: nox.Session) -> None:
     """Build and run the default tests with the lowest declared version of each dependency."""
     session.install("uv")
     requirements = ["-r", "pyproject.toml", "--extra=test", "--extra=etcd", *PROJECT["build-system"]["requires"]]
-    session.run("uv", "pip", "install", "--resolution=lowest-direct", *requirements)
+    session.run("uv", "pip", "install", "--upgrade", "--resolution=lowest-direct", *requirements)
     session.install("--no-deps", "--no-build-isolation", ".")
     session.run(*pytest_command(session))
 
