@@ -37,7 +37,7 @@ WORK = {
 def is_finalizer(code):
     if code.co_filename.endswith("/weakref.py"):
         return code.co_name in ("remove", "__call__")
-    return code.co_name == "__del__"
+    return code.co_name == "__del__" and "/quorate/" in code.co_filename
 
 
 @pytest.mark.native

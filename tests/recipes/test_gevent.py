@@ -14,6 +14,7 @@ from api.faces import url_of
 pytest.importorskip("gevent")
 
 PROGRAM = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()
 import asyncio, faulthandler, json, sys, time
 import gevent

@@ -49,6 +49,7 @@ else:
 """
 
 GREEN = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()
 import asyncio, sys
 import gevent
