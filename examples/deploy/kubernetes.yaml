@@ -1,4 +1,4 @@
-# Three nodes in Kubernetes. Replace the image by one that has your wheel of Quorate and prometheus-client, then:
+# Three nodes in Kubernetes. Replace the image with yours (see Dockerfile), then:
 # quorate secret new cluster.key
 # kubectl create secret generic quorate --from-file=cluster.key
 # kubectl apply -f kubernetes.yaml
@@ -45,6 +45,23 @@ spec:
       labels:
         app: quorate
     spec:
+      # Two nodes on one machine would fail together. Remove this rule to try the file on fewer than three machines.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app: quorate
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        # The group that owns the volume and the secret.
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: quorate
           image: example.org/quorate:0.2.0
@@ -77,6 +94,10 @@ spec:
               path: /ready
               port: 7480
             timeoutSeconds: 2
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           volumeMounts:
             - name: data
               mountPath: /data
@@ -87,6 +108,7 @@ spec:
         - name: secret
           secret:
             secretName: quorate
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,0 +1,22 @@
+# One image for nodes, the console, and workers of examples/auction. Build it in the root of the checkout:
+#   docker build -f examples/deploy/Dockerfile -t example.org/quorate:0.2.0 .
+FROM python:3.13 AS build
+COPY . /source
+RUN pip wheel --no-deps --wheel-dir /wheels /source
+
+FROM python:3.13-slim
+ENV PATH=/opt/quorate/bin:$PATH PYTHONUNBUFFERED=1
+RUN --mount=from=build,source=/wheels,target=/wheels \
+    python3 -m venv /opt/quorate \
+    && pip install --no-cache-dir "$(echo /wheels/*.whl)[app-tls,console,metrics,postgres,pydantic]"
+# A new volume gets the owner of the directory that it is mounted on.
+RUN useradd --no-log-init --create-home --uid 10001 quorate \
+    && install -d -o quorate -g quorate /data /secrets/cluster /secrets/auction /secrets/console
+
+# Replace these three lines for your own app.
+WORKDIR /app
+COPY examples/auction/auction.py /app/
+ENV AUCTION_REPORTS=/data/reports.txt
+
+USER 10001:10001
+CMD ["quorate", "--help"]

@@ -1,0 +1,98 @@
+# Prometheus alert rules. List this file under rule_files, and name the scrape jobs "quorate" for the nodes and
+# "quorate-workers" for the workers.
+groups:
+  - name: quorate-nodes
+    rules:
+      - alert: QuorateNoLeader
+        expr: sum by (job) (quorate_role{role="leader"}) == 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster has no leader, so nothing can be written. Bring back a majority of the nodes."
+
+      - alert: QuorateNodeDown
+        expr: up{job="quorate"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} does not answer. Restart or replace it."
+
+      - alert: QuorateFollowerBehind
+        expr: quorate_follower_lag_entries > 10000
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A follower of {{ $labels.instance }} is down or too slow. See `quorate status`."
+
+      - alert: QuorateDiskSlow
+        expr: quorate_disk_sync_seconds{quantile="0.99"} > 0.015
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A sync on {{ $labels.instance }} takes over a tenth of the default election timeout."
+
+      - alert: QuorateDiskFull
+        expr: quorate_disk_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full. The node continues when there is room."
+
+      - alert: QuorateFrequentElections
+        expr: increase(quorate_elections_total[1h]) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "The timeouts of {{ $labels.instance }} may be too short for its disk or network."
+
+      - alert: QuorateWrongCluster
+        expr: increase(quorate_connection_events_total{event="wrong_cluster"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} was contacted by another cluster. Check addresses and member lists."
+
+  - name: quorate-workers
+    rules:
+      - alert: QuorateWorkerDown
+        expr: up{job="quorate-workers"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The workers at {{ $labels.instance }} do not answer."
+
+      - alert: QuorateNoWorkers
+        expr: absent(up{job="quorate-workers"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker answers."
+
+      - alert: QuorateCallsFailing
+        expr: |
+          sum by (app, component) (rate(quorate_app_calls_total{outcome=~"error|refused|interrupted"}[5m]))
+            / sum by (app, component) (rate(quorate_app_calls_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Over 5% of the calls to {{ $labels.component }} fail. See the logs of the workers."
+
+      - alert: QuorateWorkLate
+        expr: histogram_quantile(0.9, sum by (app, kind, le) (rate(quorate_app_lateness_seconds_bucket[5m]))) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One {{ $labels.kind }} in ten is over 5 seconds late. See `quorate app status {{ $labels.app }}`."
+
+      - alert: QuorateKeyOverloaded
+        expr: sum by (app, component) (rate(quorate_app_events_total{event=~"overloaded|expired"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A key of {{ $labels.component }} gets more calls than it can handle."
+
+      - alert: QuorateMessageSetAside
+        expr: |
+          increase(quorate_app_events_total{event="set_aside"}[1h]) > 0
+            # increase() misses the first event of a new series.
+            or (quorate_app_events_total{event="set_aside"} > 0 unless quorate_app_events_total offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "A message could not be delivered. See `quorate app messages {{ $labels.app }}`."
