@@ -96,12 +96,12 @@ services:
 
   console:
     <<: *quorate
-    command: [quorate, console, --listen, "0.0.0.0:7480", --insecure]
+    command: [quorate, console, --listen, "0.0.0.0:7490", --insecure]
     environment:
       QUORATE_URL: *url
       QUORATE_SECRET: /secrets/console/key
     # The console has no TLS, so publish it on loopback only.
-    ports: ["127.0.0.1:7480:7480"]
+    ports: ["127.0.0.1:7490:7490"]
     depends_on:
       node-a: {condition: service_healthy}
     volumes: ["console-key:/secrets/console:ro"]

@@ -211,7 +211,9 @@ def test_field_with_two_values_is_refused() -> None:
 
 @pytest.mark.parametrize("type", [int, list[int], "Settings", 5])
 def test_types_without_keys_are_refused(type: Any) -> None:
-    with pytest.raises(InvalidArgument, match=r"expected a msgspec\.Struct, a dataclass, a TypedDict, or dict"):
+    with pytest.raises(
+        InvalidArgument, match=r"expected a msgspec\.Struct, a dataclass, a TypedDict, a pydantic model"
+    ):
         shape_of(type)
 
 

@@ -27,7 +27,7 @@ from quorate.errors import ConfigError
 __all__ = ["console", "console_beside", "console_option"]
 
 HOST: Final = "127.0.0.1"
-PORT: Final = 7480
+PORT: Final = 7490
 SURVEY_SECONDS: Final = 2.0
 
 console_option = click.option(
