@@ -289,3 +289,20 @@ def test_jobs_run_on_workers_that_know_them(removed):
                         assert await outcome(app, name) == ("done", 1)
 
     play(story)
+
+
+def test_job_that_is_woken_while_its_record_loads_gets_another_step():
+    async def story(client):
+        async with worker(Blocking("async").app, client) as running:
+            runner = running.scheduler.runners["job"]
+            record = await running.app.record("job")
+
+            class WakingState:
+                async def get(self, type, default):
+                    runner.wake()
+                    return record
+
+            await runner.step(runner.owned, WakingState(), may_start=False)
+            assert runner.is_due
+
+    play(story)

@@ -82,9 +82,10 @@ class Runner:
     async def step(self, owned: OwnedSlot, state: State, *, may_start: bool) -> None:
         """Record the runs that have ended, and start those that are due. Must run in a turn of the job's key."""
         job, begin, again = self.job, list[Active](), math.inf
+        self.due = math.inf  # before the first await, so that no wake-up is lost
         record = await state.get(Record, default=Record(self._owned_since))
         stored = msgspec.msgpack.encode(record)
-        now, ended, self.due = self._clock.now(), self._ended.copy(), math.inf
+        now, ended = self._clock.now(), self._ended.copy()
         self._stepped_at, self._owned_since = now, min(self._owned_since, now)
         for run in record.active:
             run.begun &= (run.id, run.attempt) not in self._unstarted

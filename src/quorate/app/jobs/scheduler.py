@@ -81,7 +81,9 @@ class Scheduler:
             for owned in slots:
                 if not owned.closing:
                     claim = self._table.claim(*owned.slot_id)
-                    self._prepare_move(owned, can_move and claim is not None and claim.worker not in staying)
+                    # Right after a hand-over, the table may still show the claim of the former owner.
+                    is_leaving = claim is not None and claim.epoch == owned.epoch and claim.worker not in staying
+                    self._prepare_move(owned, can_move and is_leaving)
                     due = min(due, self._start_steps(owned))
             alarms: list[Alarm] = [loop.call_later(POLL_SECONDS, self._changed.set)]
             if due < math.inf:
