@@ -7,7 +7,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 import quorate
 from backends.setups import PATIENCE, cluster_of, kazoo_of
-from quorate.backends.zookeeper_names import generation_of
+from quorate.backends.zookeeper.names import generation_of
 from quorate.errors import AccessDenied, Compacted
 from quorate.store.views import EventKind
 

@@ -24,9 +24,9 @@ def _service_of(url: ServiceUrl) -> Service:
     if url.scheme == "zookeeper":
         try:
             with lazy_import():
-                from quorate.backends.zookeeper import ZooKeeper
+                from quorate.backends.zookeeper.service import ZooKeeper
         except ImportError as error:
-            raise ConfigError("ZooKeeper needs the package kazoo, 2.11 or later: pip install 'kazoo>=2.11'") from error
+            raise ConfigError("ZooKeeper needs the package kazoo: pip install 'kazoo>=2.11,<2.12'") from error
         return ZooKeeper(url)
     if url.scheme == "etcd":
         with lazy_import():

@@ -20,14 +20,14 @@ from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, 
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
 from quorate.backends.service import Committed, Row, Write
-from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
-from quorate.backends.zookeeper_scan import TAG, TALLY
-from quorate.backends.zookeeper_wire import CreateContainer
+from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
+from quorate.backends.zookeeper.scan import TAG, TALLY
+from quorate.backends.zookeeper.wire import CreateContainer
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected
 
 if TYPE_CHECKING:
-    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
+    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
 __all__ = ["Writer"]
 

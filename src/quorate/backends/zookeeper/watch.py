@@ -11,14 +11,14 @@ from kazoo.protocol.states import EventType, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, Row
-from quorate.backends.zookeeper_names import base_of, children_of, directory_of, path_of, row_of
-from quorate.backends.zookeeper_scan import WINDOW
+from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
+from quorate.backends.zookeeper.scan import WINDOW
 from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected, SessionLost
 
 if TYPE_CHECKING:
-    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
+    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
 __all__ = ["Watch"]
 

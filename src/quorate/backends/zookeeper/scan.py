@@ -18,12 +18,12 @@ from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
 from quorate.backends.service import DELETE_ROWS, Found, Row
-from quorate.backends.zookeeper_names import base_of, children_of, directory_of, generation_of, path_of, row_of
+from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied
 
 if TYPE_CHECKING:
-    from quorate.backends.zookeeper import ZooKeeper, ZooKeeperSession
+    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
 __all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan"]
 

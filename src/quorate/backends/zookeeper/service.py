@@ -1,6 +1,6 @@
 """ZooKeeper as a service, over kazoo.
 
-`zookeeper_names.py` stores the keys as nodes, `zookeeper_scan.py` reads ranges, and `zookeeper_writer.py` writes.
+`names.py` stores the keys as nodes, `scan.py` reads ranges, and `writer.py` writes.
 
 **Revisions** are ZooKeeper's transaction ids: `czxid` and `mzxid` of a node.
 
@@ -46,11 +46,11 @@ from quorate.backends.service import Committed, Feed, Found, Row, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
-from quorate.backends.zookeeper_names import directory_of, generation_of, path_of, row_of
-from quorate.backends.zookeeper_scan import PAGE_ROWS, Scan
-from quorate.backends.zookeeper_watch import Watch
-from quorate.backends.zookeeper_wire import Handler
-from quorate.backends.zookeeper_writer import Writer
+from quorate.backends.zookeeper.names import directory_of, generation_of, path_of, row_of
+from quorate.backends.zookeeper.scan import PAGE_ROWS, Scan
+from quorate.backends.zookeeper.watch import Watch
+from quorate.backends.zookeeper.wire import Handler
+from quorate.backends.zookeeper.writer import Writer
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.errors import (
