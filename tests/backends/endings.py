@@ -29,7 +29,7 @@ def end_zookeeper_session(addresses: Iterable[str], number: int) -> None:
 
 def end_from_outside(session: Any) -> None:
     """End a session of a service as its servers do, without a message to its client."""
-    if type(session).__module__.endswith("zookeeper"):
+    if type(session).__module__.endswith("zookeeper.service"):
         end_zookeeper_session([f"{host}:{port}" for host, port in session.client.hosts], session.id)
     elif type(session).__module__.endswith("etcd"):
         from quorate.backends.etcd_wire import message
