@@ -12,6 +12,7 @@ import pwd
 import secrets
 import shutil
 import signal
+import stat
 import subprocess
 import tempfile
 import time
@@ -47,7 +48,7 @@ class _Server:
 
     def __enter__(self: ServerT) -> ServerT:
         with contextlib.ExitStack() as stack:
-            self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-postgres-")))
+            self.directory = Path(stack.enter_context(_temporary_directory()))
             self.port: int = stack.enter_context(reserve_port()).getsockname()[1]
             if os.geteuid() == 0:
                 nobody = pwd.getpwnam("nobody")
@@ -224,3 +225,12 @@ def _live_processes() -> dict[int, int]:
             if state != b"Z":
                 parents[int(pid)] = int(parent)
     return parents
+
+
+def _temporary_directory() -> tempfile.TemporaryDirectory[str]:
+    """Create a directory that the server can reach. Root runs it as another user, whom a private TMPDIR shuts out."""
+    parent = Path(tempfile.gettempdir()).resolve()
+    is_reachable = os.geteuid() != 0 or all(
+        folder.stat().st_mode & stat.S_IXOTH for folder in (parent, *parent.parents)
+    )
+    return tempfile.TemporaryDirectory(prefix="quorate-postgres-", dir=parent if is_reachable else "/tmp")
