@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import sys
 from collections.abc import AsyncIterator
 
@@ -111,6 +112,8 @@ async def test_stored_call_does_not_seem_to_have_raised_when_its_repetition_cann
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, StopIteration])
 @rigged
 async def test_any_exception_fails_only_its_invocation(rig, error):
+    # As `quorate app run` does. Without a handler, a KeyboardInterrupt may be a real Ctrl-C, and ends the program.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGINT, asyncio.current_task().cancel)
     visits = {}
 
     def fail_once(place):
