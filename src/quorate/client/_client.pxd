@@ -81,10 +81,8 @@ cdef enum:
     LEADERLESS_US = 500000    # after so long without any leader, older reports and other nodes are tried too
     TOKEN_SLOTS = 16          # poller token: TOKEN_SLOTS + slot in the lower half, the generation in the upper half
 
-cdef cppclass NodeConnection:
-    int fd                   # also read by a forked child, which closes the descriptors that it inherited
+cdef cppclass NodeConnection(Stream):
     uint8_t state
-    cbool flush_queued       # the slot is in ClientLoop.unflushed
     uint32_t generation      # of the slot: an event for its previous connection is ignored
     int endpoint
     uint64_t node            # known once the connection is open
@@ -93,9 +91,6 @@ cdef cppclass NodeConnection:
     vector[uint8_t] input
     size_t input_begin       # bytes from here to input_end are not decoded yet
     size_t input_end
-    vector[uint8_t] output   # encoded frames
-    size_t output_sent       # bytes of `output` that are written
-    tls *secure              # owned; NULL: not encrypted
     uint64_t bytes_written   # since the connection was opened
     uint32_t in_flight       # requests without a reply
     uint32_t in_flight_short # those of them that are not long polls

@@ -258,7 +258,7 @@ cdef int send_hello(ClientLoop *loop, uint32_t slot) except -1 nogil:
     cdef NodeConnection *connection = &loop.connections[slot]
     if loop.cluster_known:
         memcpy(loop.hello.data() + CLUSTER_AT, loop.cluster, 16)
-    output_frame(&connection.output, KIND_CLIENT, loop.hello.data(), loop.hello.size())
+    output_frame(&connection.out, KIND_CLIENT, loop.hello.data(), loop.hello.size())
     return connection_queue_flush(loop, slot)
 
 
@@ -311,13 +311,13 @@ cdef int process_proof(ClientLoop *loop, uint32_t slot, const frame *message) ex
     cdef uint8_t[TLS_PROOF_MAX] proof
     cdef size_t length
     if message.length:
-        tls_take_answer(connection.secure, message.payload, message.length)
+        tls_take_answer(connection.encryption, message.payload, message.length)
         return 0
     reload_secret(loop)
-    length = tls_prove(connection.secure, loop.secret, proof)
-    if length == 0 or not output_fits(connection.output, FRAME_HEADER + length):
+    length = tls_prove(connection.encryption, loop.secret, proof)
+    if length == 0 or not output_fits(connection.out, FRAME_HEADER + length):
         return 0
-    output_frame(&connection.output, KIND_PROOF, proof, length)
+    output_frame(&connection.out, KIND_PROOF, proof, length)
     return connection_queue_flush(loop, slot)
 
 
@@ -348,7 +348,7 @@ cdef int connection_read(ClientLoop *loop, uint32_t slot, uint64_t now) except -
     cdef int64_t count = -ENOMEM
     if input_reserve(connection):
         count = tls_read(
-            connection.secure, connection.fd, connection.input.data() + connection.input_end,
+            connection.encryption, connection.fd, connection.input.data() + connection.input_end,
             connection.input.size() - connection.input_end,
         )
     if count < 0:
@@ -360,7 +360,7 @@ cdef int connection_read(ClientLoop *loop, uint32_t slot, uint64_t now) except -
         connection.waiting_since = now
         connection.probed = False
         loop.stats.bytes_received += count
-    if tls_pending(connection.secure):
+    if tls_pending(connection.encryption):
         loop.unread.push_back(slot)
     return 0
 
@@ -368,7 +368,7 @@ cdef int connection_read(ClientLoop *loop, uint32_t slot, uint64_t now) except -
 cdef int connection_read_buffered(ClientLoop *loop, uint32_t slot, uint64_t now) except -1 nogil:
     cdef NodeConnection *connection = &loop.connections[slot]
     if (connection.state in (CONNECTION_GREETING, CONNECTION_OPEN) and not connection.error
-            and tls_pending(connection.secure)):
+            and tls_pending(connection.encryption)):
         connection_read(loop, slot, now)
     return 0
 
@@ -381,7 +381,7 @@ cdef int connections_ready(ClientLoop *loop, uint64_t token, uint32_t ready, uin
     if connection.state == CONNECTION_CONNECTING:
         connection_established(loop, slot, now)
         return -1
-    if ready & POLLER_WRITE or (connection.state == CONNECTION_GREETING and connection.secure != NULL):
+    if ready & POLLER_WRITE or (connection.state == CONNECTION_GREETING and connection.encryption != NULL):
         connection_queue_flush(loop, slot)  # the hello waits for the end of the TLS handshake
     if ready & (POLLER_READ | POLLER_CLOSED):
         connection_read(loop, slot, now)
@@ -400,8 +400,8 @@ cdef int connection_established(ClientLoop *loop, uint32_t slot, uint64_t now) e
     poller_change(loop.poll, connection.fd, POLLER_READ)
     if loop.secret != NULL:
         reload_secret(loop)
-        connection.secure = tls_connect(loop.secret, connection.fd, NULL, 0)
-        if connection.secure == NULL:
+        connection.encryption = tls_connect(loop.secret, connection.fd, NULL, 0)
+        if connection.encryption == NULL:
             return connection_close(loop, slot, ERROR_CONNECT, ENOMEM, now)
     return send_hello(loop, slot)
 
@@ -443,7 +443,7 @@ cdef int connection_next_reply(ClientLoop *loop, uint32_t slot, uint64_t now, fr
         error = ERROR_NONE
         if reply.kind == KIND_NEWS:
             error = process_topology(loop, slot, reply, now)
-        elif reply.kind == KIND_PROOF and connection.secure != NULL:
+        elif reply.kind == KIND_PROOF and connection.encryption != NULL:
             process_proof(loop, slot, reply)
         elif reply.kind == KIND_REFUSAL:
             record_refusal(&loop.endpoints[connection.endpoint], reply)
@@ -460,41 +460,29 @@ cdef int connection_next_reply(ClientLoop *loop, uint32_t slot, uint64_t now, fr
 
 
 cdef int connection_queue_flush(ClientLoop *loop, uint32_t slot) except -1 nogil:
-    if not loop.connections[slot].flush_queued:
-        loop.connections[slot].flush_queued = True
+    if not loop.connections[slot].queued:
+        loop.connections[slot].queued = True
         loop.unflushed.push_back(slot)
     return 0
 
 
-cdef int connection_flush(ClientLoop *loop, uint32_t slot, uint64_t now) except -1 nogil:
-    cdef NodeConnection *connection = &loop.connections[slot]
-    cdef int64_t count
-    cdef bint waits_for_peer
-    connection.flush_queued = False
-    if (connection.state not in (CONNECTION_GREETING, CONNECTION_OPEN) or connection.error
-            or connection.output_sent == connection.output.size()):
-        return 0
-    count = output_write(
-        &connection.output, &connection.output_sent, connection.secure, connection.fd, OUTPUT_MAX // 4
-    )
-    if count < 0:
-        if connection.state == CONNECTION_GREETING:
-            return connection_close(loop, slot, ERROR_LOST, <int32_t> -count, now)
-        # The node may have sent something before it closed the connection. Reading returns that first, and then the error.
-        poller_change(loop.poll, connection.fd, POLLER_READ)
-        return 0
-    loop.stats.bytes_sent += count
-    connection.bytes_written += <uint64_t> count
-    # During a TLS handshake the client waits for the peer. The socket is writable all the time, and would keep the loop busy.
-    waits_for_peer = connection.output.empty() or tls_shaking(connection.secure)
-    poller_change(loop.poll, connection.fd, POLLER_READ if waits_for_peer else POLLER_READ | POLLER_WRITE)
-    return 0
-
-
 cdef int connections_flush(ClientLoop *loop, uint64_t now) except -1 nogil:
+    cdef NodeConnection *connection
+    cdef int64_t count
     cdef size_t i
     for i in range(loop.unflushed.size()):
-        connection_flush(loop, loop.unflushed[i], now)
+        connection = &loop.connections[loop.unflushed[i]]
+        connection.queued = False
+        if connection.state not in (CONNECTION_GREETING, CONNECTION_OPEN) or connection.error:
+            continue
+        count = stream_flush(connection, loop.poll, True, OUTPUT_MAX // 4)
+        # An open connection stays after an error. The node may have sent something before it closed the connection: reading
+        # returns that first, and then the error.
+        if count >= 0:
+            loop.stats.bytes_sent += count
+            connection.bytes_written += <uint64_t> count
+        elif connection.state == CONNECTION_GREETING:
+            connection_close(loop, loop.unflushed[i], ERROR_LOST, <int32_t> -count, now)
     loop.unflushed.clear()
     return 0
 
@@ -509,8 +497,8 @@ cdef void connection_release(ClientLoop *loop, NodeConnection *connection) noexc
     poller_remove(loop.poll, fd)
     # A child that is forked between these lines closes `connection.fd`, whose number may belong to another file by then.
     connection.fd = -1
-    tls_free(connection.secure)
-    connection.secure = NULL
+    tls_free(connection.encryption)
+    connection.encryption = NULL
     net_close(fd)
     connection.state = CONNECTION_FREE
 
@@ -523,7 +511,7 @@ cdef int connection_close(ClientLoop *loop, uint32_t slot, uint8_t error, int32_
         connection.has_answered or now >= endpoint.attempted_at + STABLE_US
     )
     connection_release(loop, connection)
-    connection.output.swap(empty_output)
+    connection.out.swap(empty_output)
     connection.input.swap(empty_input)
     connection.input_begin = connection.input_end = 0
     endpoint.connection = -1

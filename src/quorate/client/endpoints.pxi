@@ -123,21 +123,21 @@ cdef int endpoint_connect(ClientLoop *loop, uint32_t number, uint64_t now) excep
         return endpoint_fail(loop, number, ERROR_CONNECT, 0, now)
     connection.fd = fd
     connection.state = CONNECTION_CONNECTING
-    connection.flush_queued = False
+    connection.queued = connection.blocked = False
     connection.endpoint = <int> number
     connection.node = 0
     connection.deadline = now + (
         max(RECONNECT_TIMEOUT_US, 4 * endpoint.handshake_us) if endpoint.handshake_us else CONNECT_TIMEOUT_US
     )
     connection.error = 0
-    connection.input_begin = connection.input_end = connection.output_sent = 0
+    connection.input_begin = connection.input_end = connection.sent = 0
     connection.bytes_written = 0
     connection.in_flight = connection.in_flight_short = 0
     connection.received_at = connection.used_at = now
     connection.waiting_since = 0
     connection.probed = connection.has_answered = connection.revision_checked = False
     connection.lagging_until = 0
-    connection.output.clear()
+    connection.out.clear()
     endpoint.connection = <int> slot
     return 0
 

@@ -161,14 +161,14 @@ cdef int inflight_send(ClientLoop *loop, uint32_t number, uint32_t slot, uint64_
     cdef uint32_t body_length = body.length if body != NULL else 0
     cdef uint32_t added = 8 if inflight.kind == REQUEST_AWAIT and body_length == AWAIT_BYTES else 0
     cdef uint32_t length = REQUEST_HEAD + body_length + added
-    cdef size_t start = connection.output.size()
+    cdef size_t start = connection.out.size()
     cdef uint64_t time_left_us = inflight.expires_at - now if inflight.expires_at > now else 0
     cdef uint8_t *at
     cdef frame_part part
-    if not output_fits(connection.output, FRAME_HEADER + length):
+    if not output_fits(connection.out, FRAME_HEADER + length):
         return 0
-    connection.output.resize(start + FRAME_HEADER + length)
-    at = connection.output.data() + start + FRAME_HEADER
+    connection.out.resize(start + FRAME_HEADER + length)
+    at = connection.out.data() + start + FRAME_HEADER
     store_le64(at, id_of(inflight, number))
     store_le32(at + 8, <uint32_t> min(max(time_left_us // 1000, <uint64_t> 1), <uint64_t> 0xffffffff))
     at[12] = inflight.kind
@@ -183,9 +183,9 @@ cdef int inflight_send(ClientLoop *loop, uint32_t number, uint32_t slot, uint64_
     note_revision(loop, inflight, connection, body)
     part.bytes = at
     part.length = length
-    frame_encode(connection.output.data() + start, KIND_ASK, 0, &part, 1)
+    frame_encode(connection.out.data() + start, KIND_ASK, 0, &part, 1)
     inflight.connection = <int> slot
-    inflight.output_end = connection.bytes_written + (connection.output.size() - connection.output_sent)
+    inflight.output_end = connection.bytes_written + (connection.out.size() - connection.sent)
     if connection.in_flight == 0 or (
         connection.in_flight_short == 0 and not connection.probed and not is_long_poll(inflight.kind)
     ):
@@ -201,7 +201,7 @@ cdef int inflight_send(ClientLoop *loop, uint32_t number, uint32_t slot, uint64_
 
 cdef inline bint connection_has_room(const NodeConnection *connection) noexcept nogil:
     return (connection.in_flight_short < CONNECTION_REQUESTS_MAX
-            and connection.output.size() - connection.output_sent < OUTPUT_MAX)
+            and connection.out.size() - connection.sent < OUTPUT_MAX)
 
 
 cdef int inflight_send_waiting(ClientLoop *loop, uint64_t now) except -1 nogil:

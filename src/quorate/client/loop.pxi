@@ -83,7 +83,7 @@ cdef int publish(ClientLoop *loop) except -1 nogil:
     for slot in range(CONNECTIONS_MAX):
         if loop.connections[slot].state == CONNECTION_OPEN:
             stats.connections += 1
-            stats.output_bytes += loop.connections[slot].output.size() - loop.connections[slot].output_sent
+            stats.output_bytes += loop.connections[slot].out.size() - loop.connections[slot].sent
     stats.client_sessions = loop.client_sessions.all.size()
     stats.client_session_commands = loop.client_sessions.queued
     stats.client_session_sent = loop.client_sessions.sent

@@ -142,13 +142,22 @@ cdef inline timespec seconds_from_now(double seconds) noexcept nogil:
 
 # connection.pxi: the output of a connection
 
+# What every kind of connection has.
+cdef cppclass Stream:
+    int fd                # -1: none. A forked child reads it too, and closes what it inherited.
+    tls *encryption       # owned; NULL: not encrypted
+    vector[uint8_t] out   # encoded frames
+    size_t sent           # bytes of `out` that are sent
+    cbool queued          # it is in its owner's list of connections with new output
+    cbool blocked         # the last flush left output that the socket did not accept
+
 # Appends a frame. Raises MemoryError; see output_fits.
 cdef int output_frame(vector[uint8_t] *out, uint8_t kind, const void *payload, size_t length) except -1 nogil
-# Writes as much as the socket accepts, and returns the number of bytes, or -errno. Frees the memory of an empty buffer if it has
-# more than `retained_max` bytes.
-cdef int64_t output_write(
-    vector[uint8_t] *out, size_t *sent, tls *encryption, int fd, size_t retained_max
-) noexcept nogil
+# Writes as much as the socket accepts, and calls stream_watch. Returns the number of bytes, or -errno. Frees the memory of an
+# empty buffer if it has more than `retained_max` bytes.
+cdef int64_t stream_flush(Stream *stream, poller *poll, bint reading, size_t retained_max) noexcept nogil
+# Tells the poller to report input if `reading`, and room for output if the stream is blocked.
+cdef void stream_watch(const Stream *stream, poller *poll, bint reading) noexcept nogil
 
 # events.pxi: events for the Python thread that runs callbacks
 

@@ -49,11 +49,9 @@ cdef enum: # ConnectionState
     ARRIVED = 4     # it sent the hello of a client, which is not decoded yet
 
 # A connection to a member or to a client: what was received and is not decoded, and what is to be sent.
-cdef cppclass Connection:
-    int fd                # -1: none. A forked child reads it too, and closes what it inherited.
+cdef cppclass Connection(Stream):
     uint8_t state         # ConnectionState
     cbool incoming
-    cbool queued          # its slot is in `unsent`
     uint32_t generation   # of the slot, so that an event for its previous connection is not confused with one of this
     uint64_t peer         # id of the member; 0: an incoming connection that is not identified
     uint64_t deadline     # the current handshake, frame or output must be complete by then; 0: nothing is in progress
@@ -61,9 +59,6 @@ cdef cppclass Connection:
     uint32_t begin        # [begin, end) of the chunk is not decoded yet
     uint32_t end
     uint32_t need         # size of the frame that has begun, as far as it is known
-    vector[uint8_t] out   # encoded frames
-    size_t sent           # bytes of `out` that are sent
-    tls *encryption       # owned; NULL: not encrypted
     uint64_t proof_due    # its key was replaced: it ends then unless the other side proves the new one; 0: its key is valid
 
 # Another node, and where it may be found.
@@ -269,6 +264,22 @@ cdef struct BatchBuilder:
     uint64_t bytes
     Request *current         # taken from its queue, and not in a batch yet
 
+cdef cppclass Requests:
+    mailbox *inbox                   # of Request pointers from other threads, one reference each; constant after the start
+    mailbox *urgent                  # the same for renewals, which must not wait behind other requests
+    deque[Request *] of_sessions     # that client sessions of this process sent in this turn
+    uint64_t pending                 # taken, and neither answered nor parked
+    ordered_map[uint64_t, Batch] batches          # by the number that the core knows
+    uint64_t doubt_until             # then the outcome of batches in doubt is reported as unknown; 0: there are none
+    multimap[uint64_t, PendingProposal] proposals # by index
+    uint64_t proposals_expiry        # none of them expires before
+
+cdef cppclass Applied:
+    uint64_t index                   # of the last entry that the store has applied
+    cbool unreported                 # the core does not know that index yet
+    sink results                     # of one batch; its memory is used again
+    vector[size_t] result_ends
+
 # disk.pxi: writes on their way to the log
 
 # What a step wants written, until the log has accepted it.
@@ -298,6 +309,22 @@ cdef struct Durable:
     uint64_t index           # the last entry of the log as of that ticket
     uint64_t term
     bint full_changed
+
+cdef cppclass Disk:
+    # Constant after the start.
+    Wal *wal
+    int fd                   # readable when something became durable
+    int write_fd             # its other end, to which the log writes
+
+    deque[PendingWrite] backlog
+    deque[Ticket] tickets    # accepted by the log, and not durable
+    deque[DeferredMessages] deferred
+    cbool has_lazy_state     # a commit index alone: it is written along with the next write
+    HardState lazy_state
+    uint64_t written_commit
+    uint64_t wanted_ticket   # the newest of the core that must be durable before deferred messages leave
+    uint64_t durable_ticket
+    cbool full
 
 # waiters.pxi and queries.pxi: requests that the loop answers from its store
 
@@ -590,7 +617,7 @@ cdef cppclass Snapshots:
     SnapshotStats stats
     string last_error             # in words; under the lock of the loop
 
-# loop.pxi: the thread of the node
+# status.pxi: what other threads may see
 
 # What a leader knows of another member.
 cdef struct Follower:
@@ -639,6 +666,13 @@ cdef cppclass LoopStats:
     uint32_t followers_count      # 0 unless this node leads
     Follower[FOLLOWERS_MAX] followers
 
+cdef cppclass Shared:
+    pthread_mutex_t lock
+    pthread_cond_t changed        # the leader or the role changed, or the thread ended
+    LoopStats stats               # under the lock
+
+# loop.pxi: the thread of the node
+
 cdef enum: # Failure
     FAILURE_NONE = 0
     FAILURE_RAISED = 1
@@ -647,72 +681,48 @@ cdef enum: # Failure
     FAILURE_POLLER = 4
     FAILURE_LOG_RULE = 5
 
+cdef cppclass LoopThread:
+    pthread_t handle
+    int pid
+    cbool running                 # used by the Python object of the node alone
+    int stopping                  # atomic; set by that object
+    int failed                    # atomic; set by the thread when `failure` and the exception are complete
+    uint8_t failure               # Failure; other threads read it after `failed`
+    int ended                     # atomic; set by the thread when all requests are answered
+    tls_secret *new_secret        # atomic; one reference, which the loop takes
+
+# The core as of its last step.
+cdef cppclass Stepping:
+    uint8_t role
+    uint64_t term
+    uint64_t leader
+    uint64_t deadline             # of the next tick
+    deque[Event] own_events       # that arose from other steps
+    uint64_t last_id              # see new_id()
+    uint64_t steps                # counters
+    uint64_t elections
+    uint64_t leader_changes
+
+# Every file may read every part. Only the files named beside a part assign to its fields, apart from node.pxi, which fills them
+# before the thread starts. tests/package/test_node_state.py checks that.
 cdef cppclass Loop:
     # Constant after the start. The owner of the node frees what they point to when the thread has ended.
     Core *core
     poller *poll
-    mailbox *inbox                # of Request pointers, one reference each
-    mailbox *urgent               # the same for renewals, which must not wait behind other requests
+    StoreState *store
     ClientSessions *client_sessions
     EventQueue *event_queue
-    Wal *wal
-    StoreState *store
-    int disk_fd                   # the log writes to disk_write_fd when something became durable
-    int disk_write_fd
-    pthread_t thread
-    int pid
-    cbool running                 # used by the handle alone
-    int stopping                  # atomic; set by the handle
-    int failed                    # atomic; set by the thread when `failure` and the exception are complete
-    int ended                     # atomic; set by the thread when all requests are answered
-    tls_secret *new_secret        # atomic; one reference, which the loop takes
 
-    Peers peers
-    Members members
-    Clients clients
-    Queries queries
-    SessionExpiry expiry
-    Processes processes
-    Snapshots *snapshots          # owned
-
-    # Disk.
-    deque[PendingWrite] backlog
-    deque[Ticket] tickets         # accepted by the log, and not durable
-    deque[DeferredMessages] deferred
-    cbool has_lazy_state          # a commit index alone: it is written along with the next write
-    HardState lazy_state
-    uint64_t written_commit
-    uint64_t wanted_ticket        # the newest of the core that must be durable before deferred messages leave
-    uint64_t durable_ticket
-    cbool disk_full
-
-    # Requests.
-    uint64_t next_id
-    uint64_t pending
-    ordered_map[uint64_t, Batch] batches
-    uint64_t doubt_until          # then the outcome of batches in doubt is reported as unknown; 0: there are none
-    multimap[uint64_t, PendingProposal] proposals # by index
-    uint64_t proposals_expiry     # none of them expires before
-    deque[Request *] session_requests # that client sessions sent in this turn
-
-    # Applying.
-    uint64_t applied
-    cbool applied_due             # the core does not know it yet
-    sink results            # of one batch; its memory is used again
-    vector[size_t] result_ends
-
-    # The protocol.
-    uint64_t deadline
-    uint8_t role
-    uint64_t term
-    uint64_t leader
-    uint64_t steps
-    uint64_t elections
-    uint64_t leader_changes
-    deque[Event] own_events       # that arose from other steps
-
-    # Shared, under the lock.
-    pthread_mutex_t lock
-    pthread_cond_t changed        # the leader or the role changed, or the thread ended
-    LoopStats stats
-    uint8_t failure               # Failure; other threads read it after `failed`
+    LoopThread thread             # loop.pxi
+    Stepping raft                 # loop.pxi
+    Disk disk                     # disk.pxi
+    Requests requests             # proposals.pxi
+    Applied applied               # proposals.pxi
+    Queries queries               # queries.pxi, waiters.pxi
+    SessionExpiry expiry          # session_expiry.pxi
+    Processes processes           # processes.pxi
+    Members members               # member*.pxi, store_version.pxi
+    Snapshots *snapshots          # snapshot*.pxi
+    Peers peers                   # peer*.pxi
+    Clients clients               # client*.pxi
+    Shared shared                 # status.pxi

@@ -226,10 +226,10 @@ from quorate.raft._raft import decode_configuration
 # The path of a command
 #
 #     client           accept_client ─► decode_frames ─► receive_request       clients.pxi
-#     this process     NodeRun.propose ─► Loop.inbox                           node.pxi
+#     this process     NodeRun.propose ─► Requests.inbox                       node.pxi
 #     both             take_requests ─► submit_batch ─► loop_step              proposals.pxi, loop.pxi
 #     disk, network    write_update, send_messages                             side by side
-#     durable          writes_completed ─► loop_step                           loop.pxi
+#     durable          writes_completed ─► loop_step                           disk.pxi
 #     committed        apply_entries ─► answer_with                            proposals.pxi
 
 include "loop.pxi"              # one turn: wait, receive, step, write, send, apply, answer; begin here

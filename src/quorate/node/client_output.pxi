@@ -128,7 +128,7 @@ cdef int flush_client(Loop *loop, Client *client, uint64_t now) except -1 nogil:
     if client.stuck:
         return refuse_client(loop, client, CLIENT_STUCK, TURNED_STUCK, b"the client does not read its answers")
     if queued_output(client):
-        count = output_write(&connection.out, &connection.sent, connection.encryption, connection.fd, CLIENT_OUTPUT_SMALL)
+        count = stream_flush(connection, loop.poll, is_read_from(client), CLIENT_OUTPUT_SMALL)
         count_output(client)
         if count < 0:
             return close_client(loop, client)

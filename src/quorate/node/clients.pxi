@@ -54,6 +54,11 @@ cdef inline size_t queued_output(const Client *client) noexcept nogil:
     return client.connection.out.size() - client.connection.sent
 
 
+cdef inline void count_client(Clients *clients, int counter) noexcept nogil:
+    """Add one to a ClientCounter."""
+    clients.counters[counter] += 1
+
+
 cdef void set_timer(Clients *clients, uint64_t *time, uint64_t value, uint64_t now) noexcept nogil:
     """Set or clear one of the times that clients_tick() checks."""
     if (time[0] == 0) != (value == 0):
@@ -92,7 +97,7 @@ cdef int close_client(Loop *loop, Client *client) except -1 nogil:
     set_timer(clients, &client.output_due, 0, 0)
     set_timer(clients, &connection.proof_due, 0, 0)
     end_backup(loop, client)
-    loop.queries.abandoned += client.unanswered
+    count_abandoned(&loop.queries, client.unanswered)
     clients.counters[CLIENT_ENDED] += 1
     clients.count -= 1
     clients.slots[client.slot] = NULL
@@ -144,7 +149,7 @@ cdef int queue_topology(Client *client, uint8_t kind) except -1 nogil:
 cdef bint topology_changed(Loop *loop) noexcept nogil:
     """Return whether the leader, the term or the members changed since the last announcement."""
     return (
-        loop.clients.announced_leader != loop.leader or loop.clients.announced_term != loop.term
+        loop.clients.announced_leader != loop.raft.leader or loop.clients.announced_term != loop.raft.term
         or loop.clients.announced_configuration != loop.core.configuration_index
     )
 
@@ -153,8 +158,8 @@ cdef int announce_topology(Loop *loop) except -1 nogil:
     """Tell all clients who leads and who is a member."""
     cdef Clients *clients = &loop.clients
     cdef size_t i
-    clients.announced_leader = loop.leader
-    clients.announced_term = loop.term
+    clients.announced_leader = loop.raft.leader
+    clients.announced_term = loop.raft.term
     clients.announced_configuration = loop.core.configuration_index
     if clients.count == 0:
         return 0
@@ -418,18 +423,16 @@ cdef int decode_frames(Loop *loop, Client *client) except -1 nogil:
     return update_interest(loop, client)
 
 
+cdef inline bint is_read_from(const Client *client) noexcept nogil:
+    return not client.paused and not client.scheduled
+
+
 cdef int update_interest(Loop *loop, Client *client) except -1 nogil:
     """Tell the poller what to wait for."""
-    cdef uint32_t wanted = 0
-    if not client.paused and not client.scheduled:
-        if tls_pending(client.connection.encryption):
-            client.scheduled = client.unread = True
-            client.clients.scheduled.push_back(client.slot)
-        else:
-            wanted |= POLLER_READ
-    if client.output_due and not tls_shaking(client.connection.encryption):
-        wanted |= POLLER_WRITE
-    poller_change(loop.poll, client.connection.fd, wanted)
+    if is_read_from(client) and tls_pending(client.connection.encryption):
+        client.scheduled = client.unread = True
+        client.clients.scheduled.push_back(client.slot)
+    stream_watch(&client.connection, loop.poll, is_read_from(client))
     return 0
 
 
@@ -472,7 +475,7 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
     clients.counters[CLIENT_REQUESTS] += 1
     client.has_asked = True
     if header.kind == REQUEST_PROPOSE and not is_command(body, &decoded):
-        request_answer(request, OUTCOME_MALFORMED, 0, loop.term, loop.leader, NULL)
+        request_answer(request, OUTCOME_MALFORMED, 0, loop.raft.term, loop.raft.leader, NULL)
         return 1
     if client.connection.encryption != NULL:
         check.client = tls_peer(client.connection.encryption)
@@ -484,14 +487,14 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
         and exceeds_session_share(loop, &decoded)
     ):
         clients.counters[CLIENT_OVERLOADED] += 1
-        request_answer(request, OUTCOME_OVERLOADED, 0, loop.term, loop.leader, NULL)
+        request_answer(request, OUTCOME_OVERLOADED, 0, loop.raft.term, loop.raft.leader, NULL)
     elif is_urgent(header.kind, body) and clients.urgent.size() < CLIENT_REQUESTS_OF_ALL:
         clients.urgent.push_back(request)
-    elif loop.pending + clients.requests.size() - clients.taken >= CLIENT_REQUESTS_OF_ALL + <size_t> (
+    elif loop.requests.pending + clients.requests.size() - clients.taken >= CLIENT_REQUESTS_OF_ALL + <size_t> (
         CLIENT_REQUESTS_OF_ALL // 8 if request_frees(request) else 0
     ):
         clients.counters[CLIENT_OVERLOADED] += 1
-        request_answer(request, OUTCOME_OVERLOADED, 0, loop.term, loop.leader, NULL)
+        request_answer(request, OUTCOME_OVERLOADED, 0, loop.raft.term, loop.raft.leader, NULL)
     else:
         clients.requests.push_back(request)
     return 1
@@ -598,11 +601,11 @@ cdef void close_clients(Loop *loop) noexcept nogil:
     cdef size_t i
     while clients.taken < clients.requests.size():
         clients.taken += 1
-        request_answer(clients.requests[clients.taken - 1], OUTCOME_STOPPED_BEFORE, 0, loop.term, loop.leader, NULL)
+        request_answer(clients.requests[clients.taken - 1], OUTCOME_STOPPED_BEFORE, 0, loop.raft.term, loop.raft.leader, NULL)
     clients.requests.clear()
     clients.taken = 0
     while not clients.urgent.empty():
-        request_answer(next_urgent_request(loop), OUTCOME_STOPPED_BEFORE, 0, loop.term, loop.leader, NULL)
+        request_answer(next_urgent_request(loop), OUTCOME_STOPPED_BEFORE, 0, loop.raft.term, loop.raft.leader, NULL)
     for i in range(clients.slots.size()):
         client = clients.slots[i]
         if client == NULL:

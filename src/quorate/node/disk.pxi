@@ -28,20 +28,20 @@ cdef int write_update(Loop *loop, Update *update) except -1 nogil:
     cdef PendingWrite *write
     if not update.sync:
         if update.has_hard_state:
-            loop.has_lazy_state = True
-            loop.lazy_state = update.hard_state
+            loop.disk.has_lazy_state = True
+            loop.disk.lazy_state = update.hard_state
         return 0
     if not update.has_hard_state and update.entries.empty():
         return skip_write(loop, update)
-    loop.backlog.push_back(zeroed[PendingWrite]())
-    write = &loop.backlog.back()
+    loop.disk.backlog.push_back(zeroed[PendingWrite]())
+    write = &loop.disk.backlog.back()
     write.ticket = update.ticket
     write.has_hard_state = update.has_hard_state
     write.hard_state = update.hard_state
     write.first_index = update.first_index
     write.submitted = 0
     write.entries.swap(update.entries)
-    loop.wanted_ticket = update.ticket
+    loop.disk.wanted_ticket = update.ticket
     return submit_writes(loop)
 
 
@@ -52,22 +52,22 @@ cdef int skip_write(Loop *loop, const Update *update) except -1 nogil:
     snapshot is installed.
     """
     cdef Event event
-    loop.wanted_ticket = update.ticket
-    if not loop.backlog.empty():
-        loop.backlog.back().ticket = update.ticket
-    elif not loop.tickets.empty():
-        loop.tickets.back().core = update.ticket
+    loop.disk.wanted_ticket = update.ticket
+    if not loop.disk.backlog.empty():
+        loop.disk.backlog.back().ticket = update.ticket
+    elif not loop.disk.tickets.empty():
+        loop.disk.tickets.back().core = update.ticket
     else:
-        loop.durable_ticket = update.ticket
+        loop.disk.durable_ticket = update.ticket
         event.type = PERSISTED
         event.ticket = update.ticket
-        loop.own_events.push_back(event)
+        step_later(loop, &event)
     return 0
 
 
 cdef int submit_writes(Loop *loop) except -1 nogil:
     """Submit what waits, until the log accepts no more."""
-    cdef Wal *wal = loop.wal
+    cdef Wal *wal = loop.disk.wal
     cdef PendingWrite *write
     cdef Submission submission
     cdef LogHardState hard
@@ -76,8 +76,8 @@ cdef int submit_writes(Loop *loop) except -1 nogil:
     cdef int status
     cdef cbool first, last
     cdef Ticket ticket
-    while not loop.backlog.empty():
-        write = &loop.backlog.front()
+    while not loop.disk.backlog.empty():
+        write = &loop.disk.backlog.front()
         most = wal_submission_max(wal)
         first = write.submitted == 0
         bytes = 4 * RECORD_OVERHEAD
@@ -89,16 +89,16 @@ cdef int submit_writes(Loop *loop) except -1 nogil:
             count += 1
         last = write.submitted + count == write.entries.size()
         # Only if this is the last write. Otherwise the commit index could name entries that the log does not have yet.
-        if first and loop.has_lazy_state and loop.backlog.size() == 1 and not write.has_hard_state:
+        if first and loop.disk.has_lazy_state and loop.disk.backlog.size() == 1 and not write.has_hard_state:
             write.has_hard_state = True
-            write.hard_state = loop.lazy_state
+            write.hard_state = loop.disk.lazy_state
         submission.hard_state = NULL
         if write.has_hard_state and (first or last):
             hard.term = write.hard_state.term
             hard.vote = write.hard_state.vote
             # Term and vote must be written before the entries of that term, and a commit index not before the entries that it
             # names.
-            hard.commit = write.hard_state.commit if last else loop.written_commit
+            hard.commit = write.hard_state.commit if last else loop.disk.written_commit
             submission.hard_state = &hard
         submission.base_kind = write.base_kind if first else SUBMIT_NOTHING
         submission.base.index = write.base_index
@@ -113,21 +113,94 @@ cdef int submit_writes(Loop *loop) except -1 nogil:
         if status == WAL_BUSY or status == WAL_FULL:
             return 0
         if status == WAL_INVALID:
-            loop.failure = FAILURE_LOG_RULE
+            note_loop_failure(loop, FAILURE_LOG_RULE)
             return raise_rejected_write(submission.broken_rule)
         if status != WAL_ACCEPTED:
-            loop.failure = FAILURE_DISK
+            note_loop_failure(loop, FAILURE_DISK)
             return raise_disk_failure()
-        if first and write.has_hard_state and write.hard_state.commit >= loop.lazy_state.commit:
-            loop.has_lazy_state = False
+        if first and write.has_hard_state and write.hard_state.commit >= loop.disk.lazy_state.commit:
+            loop.disk.has_lazy_state = False
         if submission.hard_state != NULL:
-            loop.written_commit = hard.commit
+            loop.disk.written_commit = hard.commit
         ticket.wal = log_ticket
         ticket.core = write.ticket if last else 0
-        loop.tickets.push_back(ticket)
+        loop.disk.tickets.push_back(ticket)
         write.submitted += count
         if last:
-            loop.backlog.pop_front()
+            loop.disk.backlog.pop_front()
+    return 0
+
+
+cdef int submit_log_base(Loop *loop, uint64_t index, uint64_t term) except -1 nogil:
+    """Tell the log where it begins, so that it frees older segments. Return 0 if the log is busy."""
+    cdef Submission submission
+    cdef Ticket ticket
+    cdef int status
+    submission.hard_state = NULL
+    submission.base_kind = SUBMIT_BASE
+    submission.base.index = index
+    submission.base.term = term
+    submission.entries = NULL
+    submission.count = 0
+    submission.first_index = 0
+    submission.essential = True
+    submission.broken_rule = NULL
+    ticket.core = 0
+    status = wal_submit(loop.disk.wal, &submission, &ticket.wal)
+    if status == WAL_INVALID:
+        note_loop_failure(loop, FAILURE_LOG_RULE)
+        with gil:
+            raise InvariantBroken(f"the log cannot be compacted: {submission.broken_rule.decode()}")
+    if status == WAL_ACCEPTED:
+        loop.disk.tickets.push_back(ticket)
+    return status == WAL_ACCEPTED
+
+
+cdef int move_log_base(Loop *loop, uint64_t index, uint64_t term) except -1 nogil:
+    """Let the log begin after an installed snapshot.
+
+    Later entries stay only if the log has the snapshot's last entry (Raft, figure 13, rules 6 and 7).
+    """
+    cdef PendingWrite *write
+    loop.disk.backlog.push_back(zeroed[PendingWrite]())
+    write = &loop.disk.backlog.back()
+    write.base_kind = SUBMIT_BASE if log_matches(&loop.core.log, index, term) else SUBMIT_RESET
+    write.base_index = index
+    write.base_term = term
+    write.has_hard_state = True
+    write.hard_state.term = loop.core.current_term
+    write.hard_state.vote = loop.core.voted_for
+    write.hard_state.commit = index
+    return submit_writes(loop)
+
+
+cdef vector[Message] *defer_messages(Loop *loop) except NULL nogil:
+    """Return a new list for messages that may leave only when everything written so far is durable."""
+    loop.disk.deferred.push_back(zeroed[DeferredMessages]())
+    loop.disk.deferred.back().ticket = loop.disk.wanted_ticket
+    return &loop.disk.deferred.back().messages
+
+
+cdef int writes_completed(Loop *loop) except -1 nogil:
+    """Something became durable: send the messages that waited for it, then tell the core."""
+    cdef uint8_t[8] nothing
+    cdef Durable durable
+    cdef Event event
+    c_read(loop.disk.fd, nothing, 8)
+    collect_durable(loop, &durable)
+    while not loop.disk.deferred.empty() and loop.disk.deferred.front().ticket <= loop.disk.durable_ticket:
+        send_messages(loop, &loop.disk.deferred.front().messages)
+        loop.disk.deferred.pop_front()
+    if durable.ticket:
+        event.type = PERSISTED
+        event.ticket = durable.ticket
+        event.index = durable.index
+        event.term = durable.term
+        loop_step(loop, &event)
+    if durable.full_changed:
+        event.type = DISK_STALLED
+        event.mode = 2 if loop.disk.full else 0
+        loop_step(loop, &event)
     return 0
 
 
@@ -137,19 +210,19 @@ cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
     cdef cbool full = False
     out.ticket = out.index = out.term = 0
     out.full_changed = False
-    if wal_state(loop.wal, &completion, &full) != 0:
-        loop.failure = FAILURE_DISK
+    if wal_state(loop.disk.wal, &completion, &full) != 0:
+        note_loop_failure(loop, FAILURE_DISK)
         return raise_disk_failure()
-    while not loop.tickets.empty() and loop.tickets.front().wal <= completion.ticket:
-        if loop.tickets.front().core:
-            out.ticket = loop.tickets.front().core
-        loop.tickets.pop_front()
+    while not loop.disk.tickets.empty() and loop.disk.tickets.front().wal <= completion.ticket:
+        if loop.disk.tickets.front().core:
+            out.ticket = loop.disk.tickets.front().core
+        loop.disk.tickets.pop_front()
     if out.ticket:
-        loop.durable_ticket = out.ticket
+        loop.disk.durable_ticket = out.ticket
         out.index = completion.index
         out.term = completion.term
-    out.full_changed = full != loop.disk_full
-    loop.disk_full = full
+    out.full_changed = full != loop.disk.full
+    loop.disk.full = full
     return submit_writes(loop)
 
 
@@ -158,16 +231,16 @@ cdef void flush_commit_index(Loop *loop) noexcept nogil:
     cdef Submission submission
     cdef LogHardState hard
     cdef uint64_t ticket
-    if not loop.has_lazy_state or not loop.backlog.empty():
+    if not loop.disk.has_lazy_state or not loop.disk.backlog.empty():
         return
-    hard.term = loop.lazy_state.term
-    hard.vote = loop.lazy_state.vote
-    hard.commit = loop.lazy_state.commit
+    hard.term = loop.disk.lazy_state.term
+    hard.vote = loop.disk.lazy_state.vote
+    hard.commit = loop.disk.lazy_state.commit
     submission.hard_state = &hard
     submission.base_kind = SUBMIT_NOTHING
     submission.entries = NULL
     submission.count = 0
     submission.first_index = 0
     submission.essential = True
-    wal_submit(loop.wal, &submission, &ticket)
-    loop.has_lazy_state = False
+    wal_submit(loop.disk.wal, &submission, &ticket)
+    loop.disk.has_lazy_state = False

@@ -9,16 +9,29 @@ before the clock is checked. So heartbeats of the leader that have arrived alrea
 
 cdef enum:
     EVENTS_PER_TURN = 64  # ready descriptors that one turn processes
-    APPLIES_PER_TURN = 4  # batches that one turn applies; the rest waits for what has arrived meanwhile
-
-cdef uint64_t APPLY_BUDGET_US = 5000  # of one turn, for applying
 
 
 # Steps
 
 
+cdef inline uint64_t new_id(Loop *loop) noexcept nogil:
+    """Return a number by which the core or another member refers to a request."""
+    loop.raft.last_id += 1
+    return loop.raft.last_id
+
+
+cdef inline void note_loop_failure(Loop *loop, uint8_t failure) noexcept nogil:
+    """Record why the loop ends. Call it before raising the exception."""
+    loop.thread.failure = failure
+
+
+cdef inline void set_removed(Loop *loop, bint removed) noexcept nogil:
+    """Tell the core whether the other members refuse this node. A refused node starts no elections."""
+    loop.core.removed = removed
+
+
 cdef int raise_broken_invariant(Loop *loop) except -1 nogil:
-    loop.failure = FAILURE_INVARIANT
+    loop.thread.failure = FAILURE_INVARIANT
     with gil:
         raise InvariantBroken("an invariant of the protocol is broken")
 
@@ -29,8 +42,8 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
     event.now_us = clock_microseconds()
     if raft_step(loop.core, event, &update) != 0:
         return raise_broken_invariant(loop)
-    loop.steps += 1
-    loop.deadline = update.deadline_us
+    loop.raft.steps += 1
+    loop.raft.deadline = update.deadline_us
     # 1. Write first, so that the disk works while messages travel (dissertation §10.2.1).
     if update.ticket:
         write_update(loop, &update)
@@ -39,12 +52,10 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
     if update.has_chunk:
         receive_chunk(loop, &update)
     if not update.messages_after.empty():
-        if loop.durable_ticket >= loop.wanted_ticket:
+        if loop.disk.durable_ticket >= loop.disk.wanted_ticket:
             send_messages(loop, &update.messages_after)
         else:
-            loop.deferred.push_back(zeroed[DeferredMessages]())
-            loop.deferred.back().ticket = loop.wanted_ticket
-            loop.deferred.back().messages.swap(update.messages_after)
+            defer_messages(loop).swap(update.messages_after)
     # 3. Note the log entries of proposals before entries are applied, because they may be among them.
     if not update.proposals.empty():
         proposals_decided(loop, &update)
@@ -53,7 +64,7 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
         count_applied(loop, &update)
     if not update.reads.empty():
         reads_confirmed(loop, &update)
-    if update.role != loop.role or update.leader != loop.leader or update.term != loop.term:
+    if update.role != loop.raft.role or update.leader != loop.raft.leader or update.term != loop.raft.term:
         leadership_changed(loop, &update)
     return maybe_follow_configuration(loop, &update)
 
@@ -78,24 +89,24 @@ cdef int send_messages(Loop *loop, vector[Message] *messages) except -1 nogil:
 
 cdef int leadership_changed(Loop *loop, const Update *update) except -1 nogil:
     """The role, the leader or the term of this node is another one."""
-    cdef bint leader_changed = update.leader != loop.leader or update.term != loop.term
+    cdef bint leader_changed = update.leader != loop.raft.leader or update.term != loop.raft.term
     expiry_leadership_changed(loop)
-    if update.role == LEADER and loop.role != LEADER:
-        loop.elections += 1
-    if update.leader != loop.leader and update.leader:
-        loop.leader_changes += 1
-    loop.role = update.role
-    loop.leader = update.leader
-    loop.term = update.term
+    if update.role == LEADER and loop.raft.role != LEADER:
+        loop.raft.elections += 1
+    if update.leader != loop.raft.leader and update.leader:
+        loop.raft.leader_changes += 1
+    loop.raft.role = update.role
+    loop.raft.leader = update.leader
+    loop.raft.term = update.term
     if leader_changed:
         doubt_forwarded(loop)
-        client_sessions_connected(loop.client_sessions, loop.leader != 0, clock_microseconds())
-        event_post(loop.event_queue, EVENT_STATE, STATE_CONNECTED if loop.leader else STATE_SUSPENDED, 0)
-        event_post(loop.event_queue, EVENT_LEADER, loop.leader, loop.term)
+        client_sessions_connected(loop.client_sessions, loop.raft.leader != 0, clock_microseconds())
+        event_post(loop.event_queue, EVENT_STATE, STATE_CONNECTED if loop.raft.leader else STATE_SUSPENDED, 0)
+        event_post(loop.event_queue, EVENT_LEADER, loop.raft.leader, loop.raft.term)
     publish_stats(loop)
-    pthread_mutex_lock(&loop.lock)
-    pthread_cond_broadcast(&loop.changed)
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
+    pthread_cond_broadcast(&loop.shared.changed)
+    pthread_mutex_unlock(&loop.shared.lock)
     return 0
 
 
@@ -172,7 +183,7 @@ cdef int read_unread(Loop *loop) except -1 nogil:
 
 cdef int adopt_secret(Loop *loop) except -1 nogil:
     """Use the secret that another thread has set."""
-    replace_peers_secret(&loop.peers, <tls_secret *>pointer_swap(<void **>&loop.new_secret, NULL), clock_microseconds())
+    replace_peers_secret(&loop.peers, <tls_secret *>pointer_swap(<void **>&loop.thread.new_secret, NULL), clock_microseconds())
     return replace_clients_secret(loop, clock_microseconds())
 
 
@@ -194,29 +205,6 @@ cdef int receive_frame(Loop *loop, uint32_t slot) except -1 nogil:
     return receive_member_frame(loop, peer, kind, loop.peers.frame_payload, loop.peers.frame_length)
 
 
-cdef int writes_completed(Loop *loop) except -1 nogil:
-    """Something became durable: send the messages that waited for it, then tell the core."""
-    cdef uint8_t[8] nothing
-    cdef Durable durable
-    cdef Event event
-    c_read(loop.disk_fd, nothing, 8)
-    collect_durable(loop, &durable)
-    while not loop.deferred.empty() and loop.deferred.front().ticket <= loop.durable_ticket:
-        send_messages(loop, &loop.deferred.front().messages)
-        loop.deferred.pop_front()
-    if durable.ticket:
-        event.type = PERSISTED
-        event.ticket = durable.ticket
-        event.index = durable.index
-        event.term = durable.term
-        loop_step(loop, &event)
-    if durable.full_changed:
-        event.type = DISK_STALLED
-        event.mode = 2 if loop.disk_full else 0
-        loop_step(loop, &event)
-    return 0
-
-
 cdef int report_connections(Loop *loop) except -1 nogil:
     """Tell the core which members disconnected, and which lost messages.
 
@@ -226,49 +214,37 @@ cdef int report_connections(Loop *loop) except -1 nogil:
     cdef size_t i
     cdef bint leader_gone = False
     for i in range(loop.peers.disconnected.size()):
-        leader_gone = leader_gone or loop.peers.disconnected[i] == loop.leader
+        leader_gone = leader_gone or loop.peers.disconnected[i] == loop.raft.leader
         fail_forwarded(loop, loop.peers.disconnected[i], False)
         fail_member_requests(loop, loop.peers.disconnected[i], False)
     loop.peers.disconnected.clear()
     for i in range(loop.peers.known.size()):
-        if loop.peers.known[i].outgoing_closed or loop.peers.known[i].incoming_closed:
-            loop.peers.known[i].outgoing_closed = loop.peers.known[i].incoming_closed = False
+        if take_closed(&loop.peers.known[i]):
             fail_forwarded(loop, loop.peers.known[i].id, False)
             fail_member_requests(loop, loop.peers.known[i].id, False)
-        if loop.peers.known[i].lost_messages:
-            loop.peers.known[i].lost_messages = False
-            if loop.role == LEADER:
-                event.type = UNREACHABLE
-                event.id = loop.peers.known[i].id
-                loop_step(loop, &event)
-    if leader_gone and loop.leader and loop.role != LEADER:
+        if take_lost_messages(&loop.peers.known[i]) and loop.raft.role == LEADER:
+            event.type = UNREACHABLE
+            event.id = loop.peers.known[i].id
+            loop_step(loop, &event)
+    if leader_gone and loop.raft.leader and loop.raft.role != LEADER:
         event.type = LEADER_CONNECTION_CLOSED
         event.id = 0
         loop_step(loop, &event)
     return 0
 
 
-cdef int step_own_events(Loop *loop) except -1 nogil:
-    """Give the core the events that arose from other steps."""
-    cdef Event event
-    while not loop.own_events.empty():
-        event = loop.own_events.front()
-        loop.own_events.pop_front()
-        loop_step(loop, &event)
+cdef int step_later(Loop *loop, const Event *event) except -1 nogil:
+    """Queue an event that arose during a step. The core takes one event at a time."""
+    loop.raft.own_events.push_back(event[0])
     return 0
 
 
-cdef int continue_applying(Loop *loop) except -1 nogil:
-    """Tell the core what was applied. It may return more entries then."""
+cdef int step_own_events(Loop *loop) except -1 nogil:
+    """Give the core the events that arose from other steps."""
     cdef Event event
-    cdef uint64_t until = clock_microseconds() + APPLY_BUDGET_US
-    cdef int i
-    for i in range(APPLIES_PER_TURN):
-        if not loop.applied_due or (i and clock_microseconds() > until):
-            return 0
-        loop.applied_due = False
-        event.type = APPLIED
-        event.index = loop.applied
+    while not loop.raft.own_events.empty():
+        event = loop.raft.own_events.front()
+        loop.raft.own_events.pop_front()
         loop_step(loop, &event)
     return 0
 
@@ -280,7 +256,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     """One turn of the loop. The order of the calls below is the order in which things happen."""
     cdef poller_event[EVENTS_PER_TURN] events
     cdef Event tick
-    cdef uint64_t due = min(loop.deadline, peers_deadline(&loop.peers))
+    cdef uint64_t due = min(loop.raft.deadline, peers_deadline(&loop.peers))
     cdef uint64_t woke
     cdef int count, i, slot
     cdef bint busy
@@ -288,18 +264,18 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
     due = max(due, clock_microseconds())
     # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
-    busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.urgent)
-    busy = busy or loop.applied_due or not loop.own_events.empty()
+    busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
+    busy = busy or loop.applied.unreported or not loop.raft.own_events.empty()
     busy = busy or not loop.peers.unread.empty() or has_lost_peers(&loop.peers)
     busy = busy or (accepts_requests(loop) and (
-        has_client_requests(loop) or client_sessions_ready(loop.client_sessions) or not mailbox_sleeps(loop.inbox)
+        has_client_requests(loop) or client_sessions_ready(loop.client_sessions) or not mailbox_sleeps(loop.requests.inbox)
     ))
-    count = poller_wait(loop.poll, events, EVENTS_PER_TURN, 0 if busy or flag_get(&loop.stopping) else due)
+    count = poller_wait(loop.poll, events, EVENTS_PER_TURN, 0 if busy or flag_get(&loop.thread.stopping) else due)
     woke = clock_microseconds()
-    mailbox_awake(loop.inbox)
-    mailbox_awake(loop.urgent)
+    mailbox_awake(loop.requests.inbox)
+    mailbox_awake(loop.requests.urgent)
     if count < 0:
-        loop.failure = FAILURE_POLLER
+        loop.thread.failure = FAILURE_POLLER
         with gil:
             raise NodeFailed("cannot wait for descriptors: the system refused")
     for i in range(count):
@@ -317,7 +293,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
                 receive_messages(loop, slot)
     if not loop.peers.unread.empty():
         read_unread(loop)
-    if pointer_get(<void **>&loop.new_secret) != NULL:
+    if pointer_get(<void **>&loop.thread.new_secret) != NULL:
         adopt_secret(loop)
     accept_clients(loop)
     watch_member_processes(loop)
@@ -327,12 +303,12 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     process_renewals(loop)
     step_own_events(loop)
     snapshots_tick(loop)
-    if clock_microseconds() >= loop.deadline:
+    if clock_microseconds() >= loop.raft.deadline:
         if count == EVENTS_PER_TURN:
             return 0  # first process everything that waits; the next turn begins at once
         tick.type = TICK
         loop_step(loop, &tick)
-    continue_applying(loop)
+    report_applied(loop)
     expiry_tick(loop, due, woke, count == EVENTS_PER_TURN)
     members_tick(loop, clock_microseconds())
     peers_tick(&loop.peers, clock_microseconds())
@@ -359,11 +335,11 @@ cdef int loop_run(Loop *loop) except -1 nogil:
     tick.type = TICK
     loop_step(loop, &tick)
     report_first_snapshot(loop)
-    while not flag_get(&loop.stopping):
+    while not flag_get(&loop.thread.stopping):
         loop_turn(loop)
     # A goodbye says that this node never appended what it has not answered. That is not true while an answer waits for the
     # disk.
-    if loop.deferred.empty():
+    if loop.disk.deferred.empty():
         send_goodbye(loop)
         flush_peers(&loop.peers, clock_microseconds())
     return 0
@@ -378,78 +354,54 @@ cdef void loop_main(void *context) noexcept nogil:
     # This type has no exception, so Cython leaves a pending one in the state of this thread, where failure_keep() finds it.
     cdef loop_function body = <loop_function>loop_run
     if body(loop) < 0:
-        if loop.failure == FAILURE_NONE:
-            loop.failure = FAILURE_RAISED
+        if loop.thread.failure == FAILURE_NONE:
+            loop.thread.failure = FAILURE_RAISED
         failure_keep(loop)
-        flag_set(&loop.failed)
+        flag_set(&loop.thread.failed)
     # No thread can add a request after this. Those in the queues are answered here. A request that came at the last moment is
     # answered by its own thread, which sees that the loop has ended.
-    mailbox_close(loop.inbox)
-    mailbox_close(loop.urgent)
+    mailbox_close(loop.requests.inbox)
+    mailbox_close(loop.requests.urgent)
     stop_requests(loop)
     close_clients(loop)
     flush_commit_index(loop)
     # Also after a failure: the other members see closed connections, and need not wait for a timeout.
     close_peers(&loop.peers)
-    loop.leader = 0
-    loop.role = 0
+    loop.raft.leader = 0
+    loop.raft.role = 0
     publish_end(loop)
     # After publish_end(): these threads may need the GIL, which a waiting thread may hold until it sees the end.
     stop_snapshot_threads(loop)
 
 
-cdef void publish_end(Loop *loop) noexcept nogil:
-    """Tell all threads of this process that the loop has ended."""
-    event_post(loop.event_queue, EVENT_STATE, STATE_STOPPED, 0)
-    pthread_mutex_lock(&loop.lock)
-    loop.stats.leader = 0
-    loop.stats.role = 0
-    loop.stats.connected = 0
-    flag_set(&loop.ended)
-    pthread_cond_broadcast(&loop.changed)
-    pthread_mutex_unlock(&loop.lock)
-
-
-cdef int loop_prepare(Loop *loop) except -1:
-    """Prepare a new loop. The caller sets the parts that it owns."""
-    loop.disk_fd = loop.disk_write_fd = -1
-    loop.peers.listeners[0] = loop.peers.listeners[1] = -1
-    loop.members.followed_index = <uint64_t>-1
-    loop.proposals_expiry = <uint64_t>-1
-    pthread_mutex_init(&loop.lock, NULL)
-    condition_init(&loop.changed)
-    prepare_expiry(loop)
-    return 0
-
-
 cdef int loop_start(Loop *loop, const char *name) except -1:
     """Start the thread."""
-    cdef int result = poller_add(loop.poll, loop.disk_fd, POLLER_READ, TOKEN_DISK)
+    cdef int result = poller_add(loop.poll, loop.disk.fd, POLLER_READ, TOKEN_DISK)
     if result:
         raise OSError(result, "cannot watch the log's descriptor")
     start_snapshot_threads(loop)
-    thread_start(&loop.thread, loop_main, loop, name)
-    loop.running = True
+    thread_start(&loop.thread.handle, loop_main, loop, name)
+    loop.thread.running = True
     return 0
 
 
 cdef void loop_stop(Loop *loop) noexcept nogil:
     """End the thread, which answers all requests first. Call it without the GIL, which a failing thread may need."""
-    if not loop.running:
+    if not loop.thread.running:
         return
-    flag_set(&loop.stopping)
+    flag_set(&loop.thread.stopping)
     poller_wake(loop.poll)
-    pthread_join(loop.thread, NULL)
-    loop.running = False
+    pthread_join(loop.thread.handle, NULL)
+    loop.thread.running = False
 
 
 cdef void loop_clear(Loop *loop) noexcept nogil:
     """Free what a loop holds that does not run."""
     close_peers(&loop.peers)
     clear_expiry(loop)
-    sink_free(&loop.results)
+    sink_free(&loop.applied.results)
     close_clients(loop)
     clear_queries(loop)
     clear_snapshots(loop)
-    pthread_cond_destroy(&loop.changed)
-    pthread_mutex_destroy(&loop.lock)
+    pthread_cond_destroy(&loop.shared.changed)
+    pthread_mutex_destroy(&loop.shared.lock)

@@ -202,8 +202,7 @@ cdef int take_change(Loop *loop, Request *request, const uint8_t *body, size_t l
     find_objection(loop, &changes, body[0], &why)
     if not why.empty():
         return answer_words(loop, request, OUTCOME_REJECTED, &why)
-    id = loop.next_id
-    loop.next_id += 1
+    id = new_id(loop)
     task = &loop.members.tasks[id]
     task.request = request
     task.changes.swap(changes)
@@ -253,8 +252,7 @@ cdef int take_transfer(Loop *loop, Request *request, const uint8_t *body, size_t
         return reject_request(loop, request, b"cannot transfer leadership to a member that is not a voter; promote it first")
     event.type = TRANSFER_LEADERSHIP
     event.id = target
-    event.ticket = loop.next_id
-    loop.next_id += 1
+    event.ticket = new_id(loop)
     loop.members.tasks[event.ticket].request = request
     loop.members.tasks[event.ticket].proposed = True
     return loop_step(loop, &event)
@@ -287,7 +285,7 @@ cdef int change_decided(Loop *loop, const Update *update, size_t which) except -
 cdef int change_outcome(Loop *loop, MembershipTask *task, uint8_t *outcome) noexcept nogil:
     """Return whether the outcome of an appended change is known."""
     cdef uint64_t term = 0
-    if task.index > loop.applied:
+    if task.index > loop.applied.index:
         return 0
     if not log_term(&loop.core.log, task.index, &term):
         outcome[0] = OUTCOME_CONNECTION_LOST  # the log was compacted before this check
@@ -296,14 +294,14 @@ cdef int change_outcome(Loop *loop, MembershipTask *task, uint8_t *outcome) noex
         outcome[0] = OUTCOME_REPLACED
         return 1
     outcome[0] = OUTCOME_DONE
-    return loop.members.settled and loop.core.log.configurations.back().first <= loop.applied
+    return loop.members.settled and loop.core.log.configurations.back().first <= loop.applied.index
 
 
 cdef int transfer_outcome(Loop *loop, MembershipTask *task, uint8_t *outcome) noexcept nogil:
     """Return whether the outcome of a transfer is known."""
     outcome[0] = OUTCOME_DONE
-    if loop.role != LEADER:
-        return loop.leader != 0
+    if loop.raft.role != LEADER:
+        return loop.raft.leader != 0
     if loop.core.transfer_target:
         return 0
     outcome[0] = OUTCOME_REJECTED
@@ -325,8 +323,8 @@ cdef int tasks_tick(Loop *loop, uint64_t now) except -1 nogil:
         outcome = OUTCOME_PENDING
         index = task.index
         if not task.proposed:
-            if loop.role != LEADER:
-                outcome = OUTCOME_NOT_LEADER if loop.leader else OUTCOME_NO_LEADER
+            if loop.raft.role != LEADER:
+                outcome = OUTCOME_NOT_LEADER if loop.raft.leader else OUTCOME_NO_LEADER
             elif request.expires_at <= now:
                 outcome = OUTCOME_STALLED
             over = outcome != OUTCOME_PENDING

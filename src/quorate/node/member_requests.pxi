@@ -72,13 +72,13 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         return answer_members(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_VERSIONS:
         return answer_version(loop, request)
-    if loop.role == LEADER:
+    if loop.raft.role == LEADER:
         if request.kind == REQUEST_MEMBERS:
             return answer_members(loop, request)
         if request.kind == REQUEST_TRANSFER:
             return take_transfer(loop, request, body, length)
         return take_change(loop, request, body, length)
-    if loop.leader == 0:
+    if loop.raft.leader == 0:
         answer(loop, request, OUTCOME_NO_LEADER, 0)
         return 0
     if request.callback == member_request_answered:
@@ -91,29 +91,28 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
 cdef int answer_members(Loop *loop, Request *request) except -1 nogil:
     """Answer with the list of members."""
     cdef string out
-    describe_members(loop, &out, loop.role == LEADER)
+    describe_members(loop, &out, loop.raft.role == LEADER)
     answer_with(loop, request, OUTCOME_DONE, 0, buffer_from(out.data(), <uint32_t>out.size()))
     return 0
 
 
 cdef int forward_request(Loop *loop, Request *request, const uint8_t *body, size_t length) except -1 nogil:
     """Send a request to the leader."""
-    cdef uint64_t id = loop.next_id
+    cdef uint64_t id = new_id(loop)
     cdef uint64_t now = clock_microseconds()
     cdef uint64_t timeout_us = min(max(request.expires_at, now) - now, <uint64_t>3600000000)
     cdef string payload
     cdef ForwardedRequest *forwarded
-    loop.next_id += 1
     append_u64(&payload, id)
     append_u32(&payload, <uint32_t>(timeout_us // 1000))
     append_u8(&payload, request.kind)
     payload.append(<const char *>body, length)
-    if send_frame(&loop.peers, loop.leader, KIND_ASK, <const uint8_t *>payload.data(), payload.size()) != PEERS_QUEUED:
+    if send_frame(&loop.peers, loop.raft.leader, KIND_ASK, <const uint8_t *>payload.data(), payload.size()) != PEERS_QUEUED:
         answer(loop, request, OUTCOME_NO_LEADER, 0)
         return 0
     forwarded = &loop.members.forwarded[id]
     forwarded.request = request
-    forwarded.leader = loop.leader
+    forwarded.leader = loop.raft.leader
     return 0
 
 
@@ -144,7 +143,7 @@ cdef int receive_member_frame(
         request.callback = member_request_answered
         request.owner = loop
         request.tag = peer
-        loop.pending += 1
+        count_pending(loop, 1)
         loop.members.unanswered += 1
         take_member_request(loop, request)
         return 1
@@ -157,7 +156,7 @@ cdef int receive_member_frame(
         request = dereference(position).second.request
         loop.members.forwarded.erase(position)
         body = buffer_from(at + 33, <uint32_t>(length - 33)) if length > 33 else NULL
-        loop.pending -= 1
+        count_pending(loop, -1)
         request_answer(request, at[8], load_le64(at + 9), load_le64(at + 17), load_le64(at + 25), body)
         return 1
     return 0

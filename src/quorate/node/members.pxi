@@ -100,8 +100,7 @@ cdef int follow_configuration(Loop *loop) except -1 nogil:
     cdef vector[uint64_t] removed
     cdef uint64_t now = clock_microseconds()
     cdef const string *endpoint
-    loop.peers.newest_configuration = core.log.configurations[newest].first
-    loop.peers.committed_configuration = core.log.configurations[committed].first
+    set_configurations(&loop.peers, core.log.configurations[newest].first, core.log.configurations[committed].first)
     # The newest configuration comes first, because it is in force. The others may be again, if it is undone.
     for i in range(newest - committed + 1):
         configuration = &core.log.configurations[newest - i].second
@@ -119,7 +118,7 @@ cdef int follow_configuration(Loop *loop) except -1 nogil:
     configuration = &core.log.configurations[newest].second
     endpoint = endpoint_for(loop, configuration, core.id)
     if endpoint != NULL:
-        loop.peers.endpoint = endpoint[0]
+        set_own_endpoint(&loop.peers, endpoint)
     loop.members.followed_index = core.configuration_index
     loop.members.settled = committed == newest and configuration.outgoing.empty()
     return publish_members(loop)
@@ -141,10 +140,10 @@ cdef int publish_members(Loop *loop) except -1 nogil:
     """Store the list of members for other threads."""
     cdef string description
     describe_members(loop, &description, False)
-    pthread_mutex_lock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
     loop.members.description.swap(description)
     loop.members.version += 1
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
     return update_standing(loop)
 
 
@@ -169,11 +168,11 @@ cdef int update_standing(Loop *loop) except -1 nogil:
         elif loop.peers.known[i].refusal_received == REFUSAL_NOT_MEMBER and standing < STANDING_JOINING:
             standing = STANDING_REMOVED
             removed = True
-    loop.core.removed = removed
+    set_removed(loop, removed)
     if standing != loop.members.standing:
-        pthread_mutex_lock(&loop.lock)
+        pthread_mutex_lock(&loop.shared.lock)
         loop.members.standing = standing
-        pthread_mutex_unlock(&loop.lock)
+        pthread_mutex_unlock(&loop.shared.lock)
     return 0
 
 
@@ -227,7 +226,7 @@ cdef int describe_members(Loop *loop, string *out, bint leads) except -1 nogil:
     cdef size_t i
     member_ids(configuration, &ids)
     append_u64(out, loop.core.configuration_index)
-    append_u64(out, loop.leader)
+    append_u64(out, loop.raft.leader)
     append_u64(out, loop.core.log.last_index)
     append_u8(out, 0 if configuration.outgoing.empty() else 1)
     append_u16(out, <uint16_t>ids.size())

@@ -151,7 +151,7 @@ cdef class NodeRun:
         cdef Loop *loop = new Loop()
         self.loop = loop
         loop_prepare(loop)
-        loop.pid = getpid()
+        loop.thread.pid = getpid()
         self.closed = False
         self.forked = False
         self.storage = storage
@@ -168,20 +168,20 @@ cdef class NodeRun:
             places=endpoints,
         )
         loop.core = self.raft.core
-        loop.wal = self.log.wal
+        loop.disk.wal = self.log.wal
         loop.store = self.replica.store
-        loop.applied = self.replica.store.applied_index
+        loop.applied.index = self.replica.store.applied_index
         open_snapshots(loop, storage, config, seed)
         # Late answers to requests of an earlier run must not match those of this one.
-        loop.next_id = secrets.randbits(62) | 1
-        loop.written_commit = storage.restart.hard_state[2]
-        loop.term = loop.core.current_term
+        loop.raft.last_id = secrets.randbits(62) | 1
+        loop.disk.written_commit = storage.restart.hard_state[2]
+        loop.raft.term = loop.core.current_term
         loop.event_queue = event_queue_new()
         loop.client_sessions = client_sessions_new(loop.event_queue, seed)
-        loop.inbox = mailbox_new(INBOX_SIZE)
-        loop.urgent = mailbox_new(URGENT_INBOX_SIZE)
+        loop.requests.inbox = mailbox_new(INBOX_SIZE)
+        loop.requests.urgent = mailbox_new(URGENT_INBOX_SIZE)
         loop.poll = poller_new(4 * MEMBERS_MAX + INCOMING_MAX + PROCESSES_MAX + max_clients + 16)
-        if loop.inbox == NULL or loop.urgent == NULL or loop.poll == NULL:
+        if loop.requests.inbox == NULL or loop.requests.urgent == NULL or loop.poll == NULL:
             raise MemoryError("cannot start the node: no memory for its request queue, or no free file descriptor")
         loop.queries.seed = seed
         loop.queries.started_at = clock_microseconds()
@@ -210,39 +210,39 @@ cdef class NodeRun:
         load_origin(loop, storage.restart.hard_state[2])
         follow_configuration(loop)
         # Last, because the caller closes these if anything above fails.
-        loop.disk_fd, loop.disk_write_fd = notify
+        loop.disk.fd, loop.disk.write_fd = notify
         for i, listener in enumerate(listeners):
             loop.peers.listeners[i] = listener
 
     def __dealloc__(self):
         if self.loop == NULL:
             return
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.thread.pid != getpid():
             return  # the thread runs in the parent, and its state cannot be freed here
         with nogil:
             loop_stop(self.loop)
             loop_clear(self.loop)
         failure_forget(self.loop)
-        if self.loop.disk_fd >= 0:
-            c_close(self.loop.disk_fd)
-            if self.loop.disk_write_fd != self.loop.disk_fd:
-                c_close(self.loop.disk_write_fd)
-        if self.loop.inbox != NULL:
-            mailbox_free(self.loop.inbox)
-        if self.loop.urgent != NULL:
-            mailbox_free(self.loop.urgent)
+        if self.loop.disk.fd >= 0:
+            c_close(self.loop.disk.fd)
+            if self.loop.disk.write_fd != self.loop.disk.fd:
+                c_close(self.loop.disk.write_fd)
+        if self.loop.requests.inbox != NULL:
+            mailbox_free(self.loop.requests.inbox)
+        if self.loop.requests.urgent != NULL:
+            mailbox_free(self.loop.requests.urgent)
         poller_free(self.loop.poll)
         client_sessions_free(self.loop.client_sessions)
         event_queue_free(self.loop.event_queue)
         tls_secret_release(self.loop.peers.secret)
-        tls_secret_release(self.loop.new_secret)
+        tls_secret_release(self.loop.thread.new_secret)
         del self.loop
 
     cdef int check_process(self) except -1:
         """Raise NodeFailed in a forked child."""
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.thread.pid != getpid():
             raise NodeFailed(
-                f"this node belongs to process {self.loop.pid} and cannot be used in a forked child; connect to "
+                f"this node belongs to process {self.loop.thread.pid} and cannot be used in a forked child; connect to "
                 "the parent's node, or start the node after the fork", outcome=NotHappened("nothing was sent"))
         return 0
 
@@ -254,7 +254,7 @@ cdef class NodeRun:
 
     def stop(self):
         """End the thread and close the storage. Every waiting request gets an answer. May be called again."""
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.thread.pid != getpid():
             return
         if self.closer == get_ident():
             return  # a signal handler interrupts the call that closes it
@@ -276,12 +276,12 @@ cdef class NodeRun:
     cdef int find_failure(self) except -1:
         """Find out why the loop ended, if it was not told to."""
         cdef const char *words
-        if self.failure is not None or not flag_get(&self.loop.failed):
+        if self.failure is not None or not flag_get(&self.loop.thread.failed):
             return 0
         failure = failure_of(self.loop)
-        if self.loop.failure == FAILURE_DISK:
+        if self.loop.thread.failure == FAILURE_DISK:
             failure = self.log.failed or failure
-        elif self.loop.failure == FAILURE_INVARIANT:
+        elif self.loop.thread.failure == FAILURE_INVARIANT:
             words = broken_invariant(self.loop.core)
             if words == NULL:
                 words = broken_log_invariant(self.loop.core)
@@ -293,7 +293,7 @@ cdef class NodeRun:
     def replace_secret(self, Secret secret not None):
         """Use another secret from now on. Connections prove it, or end after a while if their key is no longer valid."""
         self.check_process()
-        tls_secret_release(<tls_secret *>pointer_swap(<void **>&self.loop.new_secret, tls_secret_retain(secret.native)))
+        tls_secret_release(<tls_secret *>pointer_swap(<void **>&self.loop.thread.new_secret, tls_secret_retain(secret.native)))
         self.secret = secret
         poller_wake(self.loop.poll)
 
@@ -314,7 +314,7 @@ cdef class NodeRun:
     @property
     def alive(self):
         """Whether the thread runs."""
-        return not self.forked and not self.closed and not flag_get(&self.loop.ended)
+        return not self.forked and not self.closed and not flag_get(&self.loop.thread.ended)
 
     @property
     def failed(self):
@@ -333,8 +333,8 @@ cdef class NodeRun:
 
     cdef PendingReply request(self, uint8_t kind, buffer *command, double timeout):
         cdef Loop *loop = self.loop
-        cdef mailbox *queue = loop.urgent if kind == REQUEST_RENEW else loop.inbox
-        return send_request(self, queue, loop.poll, &loop.ended, self.describe, kind,
+        cdef mailbox *queue = loop.requests.urgent if kind == REQUEST_RENEW else loop.requests.inbox
+        return send_request(self, queue, loop.poll, &loop.thread.ended, self.describe, kind,
                    command, timeout)
 
     def propose(self, bytes data not None, double timeout):
@@ -386,13 +386,14 @@ cdef class NodeRun:
         cdef Loop *loop = self.loop
         self.check_process()
         return client_session_open(
-            self, loop.inbox, loop.poll, &loop.ended, self.describe, ttl, label, margin, timeout, loop.peers.started
+            self, loop.requests.inbox, loop.poll, &loop.thread.ended, self.describe, ttl, label, margin, timeout,
+            loop.peers.started,
         )
 
     def request_queue(self):
         """Return the request queue, for native code that sends many requests."""
         self.check_process()
-        return request_queue_of(self, self.loop.inbox, self.loop.poll, &self.loop.ended)
+        return request_queue_of(self, self.loop.requests.inbox, self.loop.poll, &self.loop.thread.ended)
 
     def events(self, double timeout):
         """Return what changed since the last call, or wait up to ``timeout`` seconds for a change. For one thread only.
@@ -406,9 +407,9 @@ cdef class NodeRun:
     def member_list(self):
         """Return the members as this node knows them, in the form of an answer to REQUEST_MEMBERS."""
         cdef string copy
-        pthread_mutex_lock(&self.loop.lock)
+        pthread_mutex_lock(&self.loop.shared.lock)
         copy = self.loop.members.description
-        pthread_mutex_unlock(&self.loop.lock)
+        pthread_mutex_unlock(&self.loop.shared.lock)
         return <bytes>copy
 
     def name_of(self, uint64_t id):
@@ -418,9 +419,9 @@ cdef class NodeRun:
     cdef dict names(self):
         """Return the names of members by id, as of the newest configuration."""
         cdef uint64_t version
-        pthread_mutex_lock(&self.loop.lock)
+        pthread_mutex_lock(&self.loop.shared.lock)
         version = self.loop.members.version
-        pthread_mutex_unlock(&self.loop.lock)
+        pthread_mutex_unlock(&self.loop.shared.lock)
         if self.seen_names[0] != version:
             # Written as one: another thread sees both or neither.
             self.seen_names = (version, {member.id: member.name for member in Membership.decode(self.member_list()).members})
@@ -429,9 +430,9 @@ cdef class NodeRun:
     def leadership(self):
         """Return (role, term, leader), for :meth:`wait_change`."""
         self.check_process()
-        pthread_mutex_lock(&self.loop.lock)
-        seen = (self.loop.stats.role, self.loop.stats.term, self.loop.stats.leader)
-        pthread_mutex_unlock(&self.loop.lock)
+        pthread_mutex_lock(&self.loop.shared.lock)
+        seen = (self.loop.shared.stats.role, self.loop.shared.stats.term, self.loop.shared.stats.leader)
+        pthread_mutex_unlock(&self.loop.shared.lock)
         return seen
 
     def wait_change(self, tuple seen, double timeout):
@@ -442,16 +443,16 @@ cdef class NodeRun:
         cdef bint changed = False
         role, term, leader = seen
         self.check_process()
-        while timeout > 0 and not changed and not flag_get(&self.loop.ended):
+        while timeout > 0 and not changed and not flag_get(&self.loop.thread.ended):
             slice_seconds = min(timeout, 0.05)
             with nogil:
                 until = seconds_from_now(slice_seconds)
-                pthread_mutex_lock(&self.loop.lock)
+                pthread_mutex_lock(&self.loop.shared.lock)
                 changed = not is_same_leadership(self.loop, role, term, leader)
                 if not changed:
-                    pthread_cond_timedwait(&self.loop.changed, &self.loop.lock, &until)
+                    pthread_cond_timedwait(&self.loop.shared.changed, &self.loop.shared.lock, &until)
                     changed = not is_same_leadership(self.loop, role, term, leader)
-                pthread_mutex_unlock(&self.loop.lock)
+                pthread_mutex_unlock(&self.loop.shared.lock)
             PyErr_CheckSignals()
             timeout -= slice_seconds
 
@@ -461,10 +462,10 @@ cdef class NodeRun:
         cdef uint32_t follower
         cdef int i
         self.check_process()
-        pthread_mutex_lock(&self.loop.lock)
-        stats = self.loop.stats
+        pthread_mutex_lock(&self.loop.shared.lock)
+        stats = self.loop.shared.stats
         seen_standing = self.loop.members.standing
-        pthread_mutex_unlock(&self.loop.lock)
+        pthread_mutex_unlock(&self.loop.shared.lock)
         now = clock_microseconds()
         names = self.names()
         return {
@@ -484,7 +485,7 @@ cdef class NodeRun:
             "clients": {"connected": stats.clients, **{
                 client_counter_names[i].decode(): stats.client_counters[i] for i in range(CLIENT_COUNTERS)
             }},
-            "queues": {"requests": mailbox_size(self.loop.inbox), "pending": stats.pending, "writes": stats.writes,
+            "queues": {"requests": mailbox_size(self.loop.requests.inbox), "pending": stats.pending, "writes": stats.writes,
                        "held": stats.deferred, "backlog": stats.backlog, "parked": stats.waiters,
                        "output_bytes": stats.output_bytes},
             "questions": stats.queries,
@@ -511,7 +512,8 @@ cdef class NodeRun:
 
 
 cdef inline bint is_same_leadership(Loop *loop, uint64_t role, uint64_t term, uint64_t leader) noexcept nogil:
-    return loop.stats.role == role and loop.stats.term == term and loop.stats.leader == leader and not flag_get(&loop.ended)
+    cdef const LoopStats *stats = &loop.shared.stats
+    return stats.role == role and stats.term == term and stats.leader == leader and not flag_get(&loop.thread.ended)
 
 
 def stop_all():
@@ -525,3 +527,15 @@ def abandon_all():
     for run in list(_running):
         run.abandon()
     _running.clear()
+
+
+cdef int loop_prepare(Loop *loop) except -1:
+    """Set the fields of a new loop that do not start as zero, so that it can be freed at any later point."""
+    loop.disk.fd = loop.disk.write_fd = -1
+    loop.peers.listeners[0] = loop.peers.listeners[1] = -1
+    loop.members.followed_index = <uint64_t>-1
+    loop.requests.proposals_expiry = <uint64_t>-1
+    pthread_mutex_init(&loop.shared.lock, NULL)
+    condition_init(&loop.shared.changed)
+    prepare_expiry(loop)
+    return 0

@@ -18,7 +18,7 @@ cdef int add_connection(Peers *peers, int fd, uint8_t state, cbool incoming, uin
             connection.fd = fd
             connection.state = state
             connection.incoming = incoming
-            connection.queued = False
+            connection.queued = connection.blocked = False
             connection.peer = 0
             connection.deadline = deadline
             connection.begin = connection.end = connection.need = 0

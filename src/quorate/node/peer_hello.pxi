@@ -172,7 +172,7 @@ cdef int check_origin(Peers *peers, uint32_t slot, const uint8_t *origin, uint64
         return 0
     peer.foreign_incarnation = peer.incarnation
     peer.endpoint.clear()  # this is not an address of the member
-    flush_connection(peers, slot, now)
+    flush_peer(peers, slot, now)
     if peers.connections[slot].state == SLOT_FREE:
         return 0
     return refuse_foreign(peers, slot, now)

@@ -182,6 +182,18 @@ cdef int peers_tick(Peers *peers, uint64_t now) except -1 nogil:
 # The table of peers
 
 
+cdef inline void set_configurations(Peers *peers, uint64_t newest, uint64_t committed) noexcept nogil:
+    """Set the log indexes of the configurations that hellos and refusals name."""
+    peers.newest_configuration = newest
+    peers.committed_configuration = committed
+
+
+cdef inline int set_own_endpoint(Peers *peers, const string *endpoint) except -1 nogil:
+    """Set the name and address that this node sends in its hello."""
+    peers.endpoint = endpoint[0]
+    return 0
+
+
 cdef int forget_peer(Peers *peers, size_t index, uint64_t now) except -1 nogil:
     """Close the connections of a peer, and remove it from the table."""
     cdef Peer *peer = &peers.known[index]
@@ -330,26 +342,19 @@ cdef int refuse_damaged(Peers *peers, uint32_t slot, uint64_t now) except -1 nog
     return refuse_connection(peers, slot, COUNT_DAMAGED, now)
 
 
-cdef int flush_connection(Peers *peers, uint32_t slot, uint64_t now) except -1 nogil:
-    """Write the output of a connection, as far as its socket accepts it."""
+cdef int flush_peer(Peers *peers, uint32_t slot, uint64_t now) except -1 nogil:
+    """Write the output of a connection. A member that takes none of it for too long is disconnected."""
     cdef Connection *connection = &peers.connections[slot]
     cdef int64_t count
     connection.queued = False
-    if connection.state in (SLOT_FREE, CONNECTING) or connection.sent == connection.out.size():
+    if connection.state in (SLOT_FREE, CONNECTING):
         return 0
-    count = output_write(&connection.out, &connection.sent, connection.encryption, connection.fd, PEER_OUTPUT_MAX // 16)
+    count = stream_flush(connection, peers.poll, True, PEER_OUTPUT_MAX // 16)
     if count < 0:
         return connection_failed(peers, slot, <int>-count, now)
     peers.counters[COUNT_BYTES_SENT] += count
-    if connection.out.empty():
-        if connection.state == OPEN and not connection.incoming:
-            connection.deadline = 0
-        poller_change(peers.poll, connection.fd, POLLER_READ)
-        return 0
     if connection.state == OPEN and not connection.incoming and (count or connection.deadline == 0):
-        connection.deadline = now + PEER_OUTPUT_TIMEOUT_US
-    # During a TLS handshake the other side is next. The poller would report a writable socket again and again.
-    poller_change(peers.poll, connection.fd, POLLER_READ if tls_shaking(connection.encryption) else POLLER_READ | POLLER_WRITE)
+        connection.deadline = now + PEER_OUTPUT_TIMEOUT_US if connection.blocked else 0
     return 0
 
 
@@ -358,9 +363,23 @@ cdef int flush_peers(Peers *peers, uint64_t now) except -1 nogil:
     cdef size_t i
     peers.urgent = False
     for i in range(peers.unsent.size()):
-        flush_connection(peers, peers.unsent[i], now)
+        flush_peer(peers, peers.unsent[i], now)
     peers.unsent.clear()
     return 0
+
+
+cdef bint take_closed(Peer *peer) noexcept nogil:
+    """Return whether a connection of a member has closed since the last call."""
+    cdef bint closed = peer.outgoing_closed or peer.incoming_closed
+    peer.outgoing_closed = peer.incoming_closed = False
+    return closed
+
+
+cdef bint take_lost_messages(Peer *peer) noexcept nogil:
+    """Return whether messages to a member were lost since the last call."""
+    cdef bint lost = peer.lost_messages
+    peer.lost_messages = False
+    return lost
 
 
 cdef bint has_lost_peers(Peers *peers) noexcept nogil:

@@ -106,6 +106,11 @@ cdef int forget_exited_processes(Loop *loop, uint64_t now) except -1 nogil:
     return 0
 
 
+cdef inline void retry_orphans(Processes *processes) noexcept nogil:
+    """Have the end of orphaned sessions proposed again at once."""
+    processes.next_check = 0
+
+
 cdef void close_processes(Loop *loop) noexcept nogil:
     """Close all descriptors. Before the poller is freed."""
     cdef Processes *processes = &loop.processes

@@ -16,17 +16,24 @@ cdef enum:
     REQUESTS_PER_TURN = 16384
     PENDING_MAX = 65536
     BACKLOG_MAX = 64           # writes that the log has not accepted: more requests would only wait longer
+    APPLIES_PER_TURN = 4       # batches that one turn applies; the rest waits for what has arrived meanwhile
     RESULT_NUMBER = 10         # offset of the number in an encoded result
     RESULT_HEAD = 18
     STATUS_OK = 0
 
-cdef uint64_t DOUBT_US = 1000000  # how long the answer of an old leader is awaited
+cdef uint64_t DOUBT_US = 1000000      # how long the answer of an old leader is awaited
+cdef uint64_t APPLY_BUDGET_US = 5000  # time that one turn may spend on applying
+
+
+cdef inline void count_pending(Loop *loop, int change) noexcept nogil:
+    """Count a request that starts (1) or stops (-1) waiting for an answer outside of this file."""
+    loop.requests.pending += change
 
 
 cdef void answer_with(Loop *loop, Request *request, uint8_t outcome, uint64_t index, buffer *result) noexcept nogil:
     """Answer a request that counts as pending. Takes over `result`."""
-    loop.pending -= 1
-    request_answer(request, outcome, index, loop.term, loop.leader, result)
+    loop.requests.pending -= 1
+    request_answer(request, outcome, index, loop.raft.term, loop.raft.leader, result)
 
 
 cdef void answer(Loop *loop, Request *request, uint8_t outcome, uint64_t index) noexcept nogil:
@@ -46,18 +53,16 @@ cdef void answer_batch(Loop *loop, Batch *batch, uint8_t outcome, uint64_t index
 
 cdef bint accepts_requests(Loop *loop) noexcept nogil:
     """Return whether the loop has room for more requests."""
-    return loop.pending < PENDING_MAX and loop.backlog.size() < BACKLOG_MAX
+    return loop.requests.pending < PENDING_MAX and loop.disk.backlog.size() < BACKLOG_MAX
 
 
 cdef int submit_batch(Loop *loop, Batch *batch, Event *event) except -1 nogil:
     """Give a batch to the core as one event, and empty it."""
-    cdef uint64_t id = loop.next_id
     if batch.requests.empty():
         return 0
-    loop.next_id += 1
-    loop.batches[id] = batch[0]
     event.type = READ_INDEX if batch.read else PROPOSE
-    event.id = id
+    event.id = new_id(loop)
+    loop.requests.batches[event.id] = batch[0]
     batch.requests.clear()
     batch.expires_at = 0
     loop_step(loop, event)
@@ -75,7 +80,7 @@ cdef int queue_read(BatchBuilder *into, Request *request) except -1 nogil:
 cdef int take_request(Loop *loop, Request *request, BatchBuilder *into) except -1 nogil:
     """Add a proposal or a read to its batch, or give another request to the function for its kind."""
     cdef entry new_entry
-    loop.pending += 1
+    loop.requests.pending += 1
     if request.kind != REQUEST_PROPOSE:
         if request.kind == REQUEST_READ or take_query(loop, request) == QUERY_NEEDS_ROUND:
             queue_read(into, request)
@@ -101,14 +106,14 @@ cdef int send_for_session(void *context, Request *request) except -1 nogil:
     """Take a request of a client session of this process. Renewals go first: overload must not cost a session."""
     cdef Loop *loop = <Loop *>context
     if request.kind == REQUEST_RENEW:
-        loop.session_requests.push_front(request)
+        loop.requests.of_sessions.push_front(request)
         return 1
     if (
-        loop.session_requests.size() >= REQUESTS_PER_TURN or loop.backlog.size() >= BACKLOG_MAX
-        or loop.pending + loop.session_requests.size() >= PENDING_MAX
+        loop.requests.of_sessions.size() >= REQUESTS_PER_TURN or loop.disk.backlog.size() >= BACKLOG_MAX
+        or loop.requests.pending + loop.requests.of_sessions.size() >= PENDING_MAX
     ):
         return 0
-    loop.session_requests.push_back(request)
+    loop.requests.of_sessions.push_back(request)
     return 1
 
 
@@ -120,25 +125,25 @@ cdef int build_batches(Loop *loop, BatchBuilder *into) except -1 nogil:
     cdef int i
     while True:
         # Renewals go first, however much there is to do: overload must not cost a session.
-        request = <Request *>mailbox_take(loop.urgent)
+        request = <Request *>mailbox_take(loop.requests.urgent)
         if request == NULL:
             break
-        loop.pending += 1
+        loop.requests.pending += 1
         take_renewal(loop, request)
     while True:
         request = next_urgent_request(loop)
         if request == NULL:
             break
-        loop.pending += 1
+        loop.requests.pending += 1
         if take_query(loop, request) == QUERY_NEEDS_ROUND:
             queue_read(into, request)
     for i in range(REQUESTS_PER_TURN):
         if not accepts_requests(loop):
             break
         # Alternate, so that neither side keeps the other out.
-        request = next_client_request(loop) if i & 1 else <Request *>mailbox_take(loop.inbox)
+        request = next_client_request(loop) if i & 1 else <Request *>mailbox_take(loop.requests.inbox)
         if request == NULL:
-            request = <Request *>mailbox_take(loop.inbox) if i & 1 else next_client_request(loop)
+            request = <Request *>mailbox_take(loop.requests.inbox) if i & 1 else next_client_request(loop)
         if request == NULL:
             break
         if request.kind >= REQUEST_SESSION_OPEN and request.callback == NULL:
@@ -148,9 +153,9 @@ cdef int build_batches(Loop *loop, BatchBuilder *into) except -1 nogil:
     driver.context = loop
     driver.send = send_for_session
     client_sessions_run(loop.client_sessions, &driver, now)
-    while not loop.session_requests.empty():
-        request = loop.session_requests.front()
-        loop.session_requests.pop_front()
+    while not loop.requests.of_sessions.empty():
+        request = loop.requests.of_sessions.front()
+        loop.requests.of_sessions.pop_front()
         take_request(loop, request, into)
     return submit_batch(loop, into.proposals, into.propose)
 
@@ -182,40 +187,41 @@ cdef int take_requests(Loop *loop) except -1 nogil:
 
 cdef uint64_t requests_deadline(Loop *loop) noexcept nogil:
     """When expire_requests() has something to do."""
-    cdef uint64_t due = min(loop.proposals_expiry, loop.doubt_until) if loop.doubt_until else loop.proposals_expiry
-    if loop.batches.empty():
+    cdef Requests *requests = &loop.requests
+    cdef uint64_t due = min(requests.proposals_expiry, requests.doubt_until if requests.doubt_until else NEVER)
+    if requests.batches.empty():
         return due
-    return min(due, dereference(loop.batches.begin()).second.expires_at)
+    return min(due, dereference(requests.batches.begin()).second.expires_at)
 
 
 cdef int expire_requests(Loop *loop, uint64_t now) except -1 nogil:
     """Answer requests whose time is over."""
     cdef batch_iterator at
-    if loop.doubt_until and loop.doubt_until <= now:
+    if loop.requests.doubt_until and loop.requests.doubt_until <= now:
         end_doubts(loop)
-    while not loop.batches.empty():
-        at = loop.batches.begin()
+    while not loop.requests.batches.empty():
+        at = loop.requests.batches.begin()
         if dereference(at).second.expires_at > now:
             break
         answer_batch(loop, &dereference(at).second, OUTCOME_EXPIRED, 0)
-        loop.batches.erase(at)
-    if now >= loop.proposals_expiry:
+        loop.requests.batches.erase(at)
+    if now >= loop.requests.proposals_expiry:
         expire_proposals(loop, now)
     return 0
 
 
 cdef int expire_proposals(Loop *loop, uint64_t now) except -1 nogil:
     """Answer proposals whose time is over. Answers do not change proposals_expiry, so this runs about once per timeout."""
-    cdef proposal_iterator at = loop.proposals.begin()
+    cdef proposal_iterator at = loop.requests.proposals.begin()
     cdef Request *request
-    loop.proposals_expiry = <uint64_t>-1
-    while at != loop.proposals.end():
+    loop.requests.proposals_expiry = <uint64_t>-1
+    while at != loop.requests.proposals.end():
         request = dereference(at).second.request
         if request.expires_at <= now:
-            loop.proposals.erase(postincrement(at))
+            loop.requests.proposals.erase(postincrement(at))
             answer(loop, request, OUTCOME_EXPIRED, 0)
         else:
-            loop.proposals_expiry = min(loop.proposals_expiry, request.expires_at)
+            loop.requests.proposals_expiry = min(loop.requests.proposals_expiry, request.expires_at)
             postincrement(at)
     return 0
 
@@ -251,47 +257,45 @@ cdef int retry_frees(Loop *loop, Batch *batch) except -1 nogil:
     frees.reserve = True
     event.type = PROPOSE
     event.mode = 1
-    event.id = loop.next_id
-    loop.next_id += 1
-    loop.batches[event.id] = frees
-    loop.own_events.push_back(event)
-    return 0
+    event.id = new_id(loop)
+    loop.requests.batches[event.id] = frees
+    return step_later(loop, &event)
 
 
 cdef int batch_refused(Loop *loop, uint64_t id, uint8_t outcome) except -1 nogil:
     """The core or a peer refused a batch: nothing of it was appended."""
-    cdef batch_iterator position = loop.batches.find(id)
-    if position != loop.batches.end():
+    cdef batch_iterator position = loop.requests.batches.find(id)
+    if position != loop.requests.batches.end():
         if (
             outcome in (OUTCOME_OVERLOADED, OUTCOME_DISK_FULL)
             and not dereference(position).second.reserve and not dereference(position).second.read
         ):
             retry_frees(loop, &dereference(position).second)
         answer_batch(loop, &dereference(position).second, outcome, 0)
-        loop.batches.erase(position)
+        loop.requests.batches.erase(position)
     return 0
 
 
 cdef int batch_appended(Loop *loop, uint64_t id, uint64_t index, uint64_t term) except -1 nogil:
     """A batch is in the log, beginning with this entry."""
-    cdef batch_iterator position = loop.batches.find(id)
+    cdef batch_iterator position = loop.requests.batches.find(id)
     cdef Batch *batch
     cdef pair[uint64_t, PendingProposal] item
     cdef size_t i
-    if position == loop.batches.end():
+    if position == loop.requests.batches.end():
         return 0  # its requests have expired
     batch = &dereference(position).second
     for i in range(batch.requests.size()):
-        if index + i <= loop.applied:
+        if index + i <= loop.applied.index:
             # The entry was applied before the leader's answer arrived, and its result is gone.
             answer(loop, batch.requests[i], OUTCOME_CONNECTION_LOST, 0)
             continue
         item.first = index + i
         item.second.term = term
         item.second.request = batch.requests[i]
-        loop.proposals.insert(item)
-        loop.proposals_expiry = min(loop.proposals_expiry, batch.requests[i].expires_at)
-    loop.batches.erase(position)
+        loop.requests.proposals.insert(item)
+        loop.requests.proposals_expiry = min(loop.requests.proposals_expiry, batch.requests[i].expires_at)
+    loop.requests.batches.erase(position)
     return 0
 
 
@@ -307,8 +311,8 @@ cdef int proposals_decided(Loop *loop, Update *update) except -1 nogil:
         if status == ACCEPTED:
             batch_appended(loop, update.proposals[i].id, update.proposals[i].index, update.proposals[i].term)
         elif status == FORWARDED:
-            position = loop.batches.find(update.proposals[i].id)
-            if position != loop.batches.end():
+            position = loop.requests.batches.find(update.proposals[i].id)
+            if position != loop.requests.batches.end():
                 dereference(position).second.forwarded = loop.core.leader
         else:
             batch_refused(loop, update.proposals[i].id, outcome_of(status))
@@ -317,25 +321,25 @@ cdef int proposals_decided(Loop *loop, Update *update) except -1 nogil:
 
 cdef int doubt_forwarded(Loop *loop) except -1 nogil:
     """There is a new leader. The old one still answers what it has appended, so wait a while for that."""
-    cdef batch_iterator at = loop.batches.begin()
+    cdef batch_iterator at = loop.requests.batches.begin()
     fail_forwarded_renewals(loop)
-    while at != loop.batches.end():
+    while at != loop.requests.batches.end():
         if dereference(at).second.forwarded and not dereference(at).second.in_doubt:
             dereference(at).second.in_doubt = True
-            loop.doubt_until = clock_microseconds() + DOUBT_US
+            loop.requests.doubt_until = clock_microseconds() + DOUBT_US
         postincrement(at)
     return 0
 
 
 cdef int fail_forwarded(Loop *loop, uint64_t leader, bint proven) except -1 nogil:
     """The leader that had forwarded batches is gone. `proven`: it said that it appended nothing else."""
-    cdef batch_iterator at = loop.batches.begin()
-    if leader == loop.leader:
+    cdef batch_iterator at = loop.requests.batches.begin()
+    if leader == loop.raft.leader:
         fail_forwarded_renewals(loop)
-    while at != loop.batches.end():
+    while at != loop.requests.batches.end():
         if dereference(at).second.forwarded == leader:
             answer_batch(loop, &dereference(at).second, OUTCOME_NO_LEADER if proven else OUTCOME_CONNECTION_LOST, 0)
-            loop.batches.erase(postincrement(at))
+            loop.requests.batches.erase(postincrement(at))
         else:
             postincrement(at)
     return 0
@@ -343,12 +347,12 @@ cdef int fail_forwarded(Loop *loop, uint64_t leader, bint proven) except -1 nogi
 
 cdef int end_doubts(Loop *loop) except -1 nogil:
     """An old leader had its time to answer."""
-    cdef batch_iterator at = loop.batches.begin()
-    loop.doubt_until = 0
-    while at != loop.batches.end():
+    cdef batch_iterator at = loop.requests.batches.begin()
+    loop.requests.doubt_until = 0
+    while at != loop.requests.batches.end():
         if dereference(at).second.in_doubt:
             answer_batch(loop, &dereference(at).second, OUTCOME_CONNECTION_LOST, 0)
-            loop.batches.erase(postincrement(at))
+            loop.requests.batches.erase(postincrement(at))
         else:
             postincrement(at)
     return 0
@@ -374,14 +378,14 @@ cdef int reads_confirmed(Loop *loop, Update *update) except -1 nogil:
         result = &update.reads[i]
         if renewals_confirmed(loop, result):
             continue
-        position = loop.batches.find(result.id)
-        if position == loop.batches.end():
+        position = loop.requests.batches.find(result.id)
+        if position == loop.requests.batches.end():
             continue
         if result.status != ACCEPTED:
             answer_batch(loop, &dereference(position).second, outcome_of(result.status), result.index)
         else:
             finish_reads(loop, &dereference(position).second, result.index)
-        loop.batches.erase(position)
+        loop.requests.batches.erase(position)
     return 0
 
 
@@ -397,89 +401,106 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
     cdef buffer *result
     cdef uint64_t index
     cdef size_t start, end
-    loop.results.length = 0
+    loop.applied.results.length = 0
     store_apply_batch(
-        loop.store, first, <const entry *>update.apply.data(), count, &loop.results, &loop.result_ends
+        loop.store, first, <const entry *>update.apply.data(), count, &loop.applied.results, &loop.applied.result_ends
     )
-    loop.applied = first + count - 1
-    loop.applied_due = True
+    loop.applied.index = first + count - 1
+    loop.applied.unreported = True
     track_sessions(loop)
-    while not loop.proposals.empty():
-        at = loop.proposals.begin()
+    while not loop.requests.proposals.empty():
+        at = loop.requests.proposals.begin()
         index = dereference(at).first
-        if index > loop.applied:
+        if index > loop.applied.index:
             break
         request = dereference(at).second.request
         if index < first:
             # A snapshot covers this entry, so its result is not known.
-            loop.proposals.erase(at)
+            loop.requests.proposals.erase(at)
             answer(loop, request, OUTCOME_CONNECTION_LOST, 0)
             continue
         if dereference(at).second.term != update.apply[index - first].term:
-            loop.proposals.erase(at)
+            loop.requests.proposals.erase(at)
             answer(loop, request, OUTCOME_REPLACED, 0)
             continue
-        loop.proposals.erase(at)
-        start = loop.result_ends[index - first - 1] if index > first else 0
-        end = loop.result_ends[index - first]
-        result = buffer_from(loop.results.bytes + start, end - start)
+        loop.requests.proposals.erase(at)
+        start = loop.applied.result_ends[index - first - 1] if index > first else 0
+        end = loop.applied.result_ends[index - first]
+        result = buffer_from(loop.applied.results.bytes + start, end - start)
         # The number of a refused command is not a session.
-        if (request.process and end - start >= RESULT_HEAD and loop.results.bytes[start] == STATUS_OK
+        if (request.process and end - start >= RESULT_HEAD and loop.applied.results.bytes[start] == STATUS_OK
                 and (<uint8_t *>request.command.bytes)[1] == OPERATION_SESSION_OPEN):
-            bind_session(loop, request.process, load_le64(loop.results.bytes + start + RESULT_NUMBER))
+            bind_session(loop, request.process, load_le64(loop.applied.results.bytes + start + RESULT_NUMBER))
         # It was applied. If there is no memory for the result, the outcome is reported as unknown.
         answer_with(loop, request, OUTCOME_DONE if result != NULL else OUTCOME_CONNECTION_LOST, index, result)
     return wake_waiters(loop)
 
 
-cdef int snapshot_overtook_proposals(Loop *loop) except -1 nogil:
-    """A snapshot was installed up to `applied`. The results of the entries that it covers are not known."""
+cdef int report_applied(Loop *loop) except -1 nogil:
+    """Tell the core what was applied. It may return more entries then."""
+    cdef Event event
+    cdef uint64_t until = clock_microseconds() + APPLY_BUDGET_US
+    cdef int i
+    for i in range(APPLIES_PER_TURN):
+        if not loop.applied.unreported or (i and clock_microseconds() > until):
+            return 0
+        loop.applied.unreported = False
+        event.type = APPLIED
+        event.index = loop.applied.index
+        loop_step(loop, &event)
+    return 0
+
+
+cdef int skip_to_snapshot(Loop *loop, uint64_t index) except -1 nogil:
+    """Continue after an installed snapshot. The results of the entries that it covers are not known."""
     cdef proposal_iterator at
+    loop.applied.index = index
+    loop.applied.unreported = False
     track_sessions(loop)
-    while not loop.proposals.empty():
-        at = loop.proposals.begin()
-        if dereference(at).first > loop.applied:
+    while not loop.requests.proposals.empty():
+        at = loop.requests.proposals.begin()
+        if dereference(at).first > loop.applied.index:
             break
         answer(loop, dereference(at).second.request, OUTCOME_CONNECTION_LOST, 0)
-        loop.proposals.erase(at)
+        loop.requests.proposals.erase(at)
     return wake_waiters(loop)
 
 
 cdef void stop_requests(Loop *loop) noexcept nogil:
     """The loop has ended: answer everything that it has."""
     cdef Request *request
-    cdef batch_iterator at = loop.batches.begin()
-    cdef proposal_iterator proposal = loop.proposals.begin()
+    cdef batch_iterator at = loop.requests.batches.begin()
+    cdef proposal_iterator proposal = loop.requests.proposals.begin()
     stop_renewals(loop)
-    while at != loop.batches.end():
+    while at != loop.requests.batches.end():
         # A step that failed may have appended entries without reporting them.
         answer_batch(loop, &dereference(at).second, OUTCOME_STOPPED_BEFORE if dereference(at).second.read
                    else OUTCOME_STOPPED_AFTER, 0)
         postincrement(at)
-    loop.batches.clear()
-    while proposal != loop.proposals.end():
+    loop.requests.batches.clear()
+    while proposal != loop.requests.proposals.end():
         answer(loop, dereference(proposal).second.request, OUTCOME_STOPPED_AFTER, 0)
         postincrement(proposal)
-    loop.proposals.clear()
+    loop.requests.proposals.clear()
     stop_queries(loop)
-    while not loop.session_requests.empty():
-        request = loop.session_requests.front()
-        loop.session_requests.pop_front()
-        loop.pending += 1
+    while not loop.requests.of_sessions.empty():
+        request = loop.requests.of_sessions.front()
+        loop.requests.of_sessions.pop_front()
+        loop.requests.pending += 1
         answer(loop, request, OUTCOME_STOPPED_BEFORE, 0)
     # After the answers to their commands, so that each session can say whether a command may have been applied.
     client_sessions_stopped(loop.client_sessions)
     stop_member_requests(loop)
     while True:
-        request = <Request *>mailbox_take(loop.inbox)
+        request = <Request *>mailbox_take(loop.requests.inbox)
         if request == NULL:
-            request = <Request *>mailbox_take(loop.urgent)
+            request = <Request *>mailbox_take(loop.requests.urgent)
         if request == NULL:
             return
         if request.kind >= REQUEST_SESSION_OPEN:
             client_sessions_take(loop.client_sessions, request, 0)
             continue
-        loop.pending += 1
+        loop.requests.pending += 1
         answer(loop, request, OUTCOME_STOPPED_BEFORE, 0)
 
 

@@ -55,7 +55,7 @@ cdef int answer_bytes(Loop *loop, Request *request, const sink *result) except -
     if data == NULL:
         return refuse_for_memory(loop, request)
     loop.queries.produced += result.length + 64
-    answer_with(loop, request, OUTCOME_DONE, loop.applied, data)
+    answer_with(loop, request, OUTCOME_DONE, loop.applied.index, data)
     return 0
 
 
@@ -301,7 +301,7 @@ cdef int answer_status(Loop *loop, Request *request) except -1 nogil:
         if loop.queries.status == NULL:
             return refuse_for_memory(loop, request)
     loop.queries.produced += loop.queries.status.length
-    answer_with(loop, request, OUTCOME_DONE, loop.applied, buffer_retain(loop.queries.status))
+    answer_with(loop, request, OUTCOME_DONE, loop.applied.index, buffer_retain(loop.queries.status))
     return QUERY_HANDLED
 
 
@@ -318,7 +318,7 @@ cdef int take_read(Loop *loop, Request *request) except -1 nogil:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
     if not decoded.local:
         return QUERY_NEEDS_ROUND
-    if decoded.min_revision <= loop.applied:
+    if decoded.min_revision <= loop.applied.index:
         return QUERY_HANDLED if defer_query(loop, request) else answer_query(loop, request, &decoded)
     if not has_room(loop, request):
         return refuse_query(loop, request, OUTCOME_OVERLOADED)
@@ -382,7 +382,7 @@ cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
             low = middle + 1
         else:
             high = middle
-    complete = loop.applied
+    complete = loop.applied.index
     while low < history.end:
         event = event_at(store, low)
         if scanned >= EVENTS_SCANNED_MAX or (waiter.positions.size() > waiter.events_most or bytes_ > waiter.bytes_most):
@@ -435,7 +435,7 @@ cdef int take_await(Loop *loop, Request *request) except -1 nogil:
     waiter.request = request
     waiter.session = decoded.session
     waiter.acquisition = decoded.acquisition
-    if decoded.min_revision > loop.applied:
+    if decoded.min_revision > loop.applied.index:
         return park_for_revision(loop, waiter, decoded.min_revision)
     if answer_await(loop, waiter, False):
         del waiter
@@ -482,7 +482,7 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                 mark_event(queries, event_at(store, position), position)
         seen = queries.seen_revision
         queries.seen_position = history.end
-        queries.seen_revision = loop.applied
+        queries.seen_revision = loop.applied.index
         for i in range(queries.due.size()):
             waiter = queries.due[i]
             waiter.is_due = False
@@ -497,15 +497,15 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                     store_le64(waiter.request.command.bytes, max(waiter.after, seen))
                     queries.ready_watches.push_back(waiter.request)
                 else:
-                    answer_watch(loop, waiter, False, loop.applied)
+                    answer_watch(loop, waiter, False, loop.applied.index)
                 del waiter
             elif answer_await(loop, waiter, False):
                 del waiter
         queries.due.clear()
-        while not queries.by_revision.empty() and dereference(queries.by_revision.begin()).first <= loop.applied:
+        while not queries.by_revision.empty() and dereference(queries.by_revision.begin()).first <= loop.applied.index:
             retry_waiter(loop, dereference(queries.by_revision.begin()).second)
     queries.seen_position = history.end
-    queries.seen_revision = loop.applied
+    queries.seen_revision = loop.applied.index
     return 0
 
 
@@ -530,7 +530,7 @@ cdef int expire_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
     else:
         unpark_waiter(loop, waiter)
         if waiter.request.kind == REQUEST_WATCH:
-            answer_watch(loop, waiter, False, loop.applied)
+            answer_watch(loop, waiter, False, loop.applied.index)
         else:
             answer(loop, waiter.request, OUTCOME_EXPIRED, 0)
     del waiter

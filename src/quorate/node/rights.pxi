@@ -17,7 +17,8 @@ cdef int owns_session(void *context, const Identity *identity, uint64_t session)
     cdef Session *stored = session_of(loop.store, session)
     cdef view label
     if stored == NULL:
-        return RIGHT_LATER if session > loop.applied else RIGHT_GRANTED  # the store will answer that there is no such session
+        # If it is granted, the store answers that there is no such session.
+        return RIGHT_LATER if session > loop.applied.index else RIGHT_GRANTED
     label.bytes = stored.label
     label.length = stored.label_length
     return RIGHT_GRANTED if identity_owns(identity, label) else RIGHT_SESSION
@@ -115,12 +116,12 @@ cdef int deny_request(Loop *loop, Request *request, const rights_check *check, i
     cdef sink *out = new_answer(loop)
     cdef buffer *explanation = NULL
     if right == RIGHT_LATER:
-        request_answer(request, OUTCOME_NO_LEADER, 0, loop.term, loop.leader, NULL)
+        request_answer(request, OUTCOME_NO_LEADER, 0, loop.raft.term, loop.raft.leader, NULL)
         return 0
-    loop.clients.counters[CLIENT_DENIED] += 1
+    count_client(&loop.clients, CLIENT_DENIED)
     if rights_explain(check, right, out) == 0:
         explanation = buffer_from(out.bytes, <uint32_t>out.length)
-    request_answer(request, OUTCOME_DENIED, 0, loop.term, loop.leader, explanation)
+    request_answer(request, OUTCOME_DENIED, 0, loop.raft.term, loop.raft.leader, explanation)
     return 0
 
 

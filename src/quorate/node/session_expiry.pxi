@@ -187,11 +187,10 @@ cdef int begin_renewal_round(Loop *loop) except -1 nogil:
     cdef SessionExpiry *expiry = &loop.expiry
     cdef Event event
     expiry.round.swap(expiry.waiting)
-    expiry.round_id = loop.next_id
+    expiry.round_id = new_id(loop)
     expiry.round_term = loop.core.current_term
     expiry.next_round_at = clock_microseconds() + ROUND_PAUSE_US
     expiry.rounds += 1
-    loop.next_id += 1
     event.type = READ_INDEX
     event.mode = 1  # a round of messages, even if a lease would be enough for a read
     event.id = expiry.round_id
@@ -222,15 +221,14 @@ cdef int forward_renewals(Loop *loop) except -1 nogil:
                and count + expiry.waiting[end].sessions.size() <= RENEWAL_SESSIONS_MAX):
             count += expiry.waiting[end].sessions.size()
             end += 1
-        id = loop.next_id
-        loop.next_id += 1
+        id = new_id(loop)
         payload.resize(10)
         store_le64(payload.data(), id)
         store_le16(payload.data() + 8, <uint16_t>count)
         payload.resize(10 + 8 * count)
         count = 0
         batch = &expiry.forwarded[id]
-        batch.leader = loop.leader
+        batch.leader = loop.raft.leader
         batch.expires_at = clock_microseconds() + RENEWAL_TIMEOUT_US
         for i in range(begin, end):
             renewal = &expiry.waiting[i]
@@ -239,7 +237,7 @@ cdef int forward_renewals(Loop *loop) except -1 nogil:
                 count += 1
             batch.renewals.push_back(move(renewal[0]))
         batch.sessions = count
-        if send_frame(&loop.peers, loop.leader, KIND_RENEW, payload.data(), payload.size()) != PEERS_QUEUED:
+        if send_frame(&loop.peers, loop.raft.leader, KIND_RENEW, payload.data(), payload.size()) != PEERS_QUEUED:
             refuse_renewals(loop, &batch.renewals, OUTCOME_NO_LEADER)  # it never left this process
             expiry.forwarded.erase(id)
         begin = end
@@ -362,10 +360,10 @@ cdef int track_sessions(Loop *loop) except -1 nogil:
         else:
             session_added(loop, change.id)
     # As for reads (Raft §8): before its own first entry is applied, a leader does not know what earlier leaders decided.
-    if loop.core.role == LEADER and expiry.led_term == 0 and loop.applied >= loop.core.term_start_index:
+    if loop.core.role == LEADER and expiry.led_term == 0 and loop.applied.index >= loop.core.term_start_index:
         deadlines_lead(loop.expiry.deadlines, store, arrival_ms())
         expiry.led_term = loop.core.current_term
-        loop.processes.next_check = 0  # these could not end without a leader
+        retry_orphans(&loop.processes)  # they could not end without a leader
         return 0
     return deadlines_take(loop.expiry.deadlines, store, arrival_ms())
 
@@ -394,12 +392,11 @@ cdef int append_session_end(Event *event, uint64_t session, uint8_t reason) exce
     return 0
 
 
-cdef int propose_session_ends(Loop *loop, Event *event) except -1 nogil:
+cdef int propose_session_ends(Loop *loop, Event *event, uint64_t id) except -1 nogil:
     """Propose the commands of append_session_end()."""
     event.type = PROPOSE
     event.mode = 1  # also while ordinary proposals are refused
-    event.id = loop.next_id
-    loop.next_id += 1
+    event.id = id
     return loop_step(loop, event)
 
 
@@ -413,7 +410,7 @@ cdef int end_orphaned_sessions(Loop *loop, uint64_t now) except -1 nogil:
         return 0
     for i in range(sessions.size()):
         append_session_end(&event, sessions[i], END_PROCESS_EXIT)
-    return propose_session_ends(loop, &event)
+    return propose_session_ends(loop, &event, new_id(loop))
 
 
 cdef int expire_sessions(Loop *loop, uint64_t now) except -1 nogil:
@@ -435,12 +432,13 @@ cdef int expire_sessions(Loop *loop, uint64_t now) except -1 nogil:
         return 0
     if count == SESSION_ENDS_PER_PROPOSAL:
         expiry.next_check = now  # there may be more
-    proposed = &expiry.proposed[loop.next_id]
+    cdef uint64_t id = new_id(loop)
+    proposed = &expiry.proposed[id]
     for i in range(count):
         append_session_end(&event, due[i], END_EXPIRED)
         proposed.push_back(due[i])
     expiry.expired += count
-    return propose_session_ends(loop, &event)
+    return propose_session_ends(loop, &event, id)
 
 
 cdef int expiry_decided(Loop *loop, uint64_t id, uint8_t status) except -1 nogil:

@@ -85,12 +85,6 @@ cdef void clear_snapshots(Loop *loop) noexcept nogil:
 # Compacting the log
 
 
-cdef int raise_rejected_base(Loop *loop, const char *rule) except -1 nogil:
-    loop.failure = FAILURE_LOG_RULE
-    with gil:
-        raise InvariantBroken(f"the log cannot be compacted: {rule.decode()}")
-
-
 cdef int report_snapshot(Loop *loop) except -1 nogil:
     """Tell the core about the newest snapshot. Followers get it, and the log before it may be removed."""
     cdef Snapshots *snapshots = loop.snapshots
@@ -105,31 +99,6 @@ cdef int report_snapshot(Loop *loop) except -1 nogil:
         snapshots.base_term = loop.core.log.snapshot_term
         snapshots.base_due = True
     return loop.core.own_snapshot_index == snapshots.index
-
-
-cdef int submit_log_base(Loop *loop) except -1 nogil:
-    """Tell the log where it begins, so that it frees older segments. Tried again if the log is busy."""
-    cdef Snapshots *snapshots = loop.snapshots
-    cdef Submission submission
-    cdef Ticket ticket
-    cdef int status
-    submission.hard_state = NULL
-    submission.base_kind = SUBMIT_BASE
-    submission.base.index = snapshots.base_index
-    submission.base.term = snapshots.base_term
-    submission.entries = NULL
-    submission.count = 0
-    submission.first_index = 0
-    submission.essential = True
-    submission.broken_rule = NULL
-    ticket.core = 0
-    status = wal_submit(loop.wal, &submission, &ticket.wal)
-    if status == WAL_ACCEPTED:
-        snapshots.base_due = False
-        loop.tickets.push_back(ticket)
-    elif status == WAL_INVALID:
-        return raise_rejected_base(loop, submission.broken_rule)
-    return 0
 
 
 cdef int report_first_snapshot(Loop *loop) except -1 nogil:
@@ -178,9 +147,9 @@ cdef int begin_snapshot(Loop *loop, uint64_t now) except -1 nogil:
     cdef uint64_t term, configuration_index
     cdef Configuration *configuration
     cdef SnapshotJob *job
-    if loop.applied <= loop.core.own_snapshot_index or not log_term(&loop.core.log, loop.applied, &term):
+    if loop.applied.index <= loop.core.own_snapshot_index or not log_term(&loop.core.log, loop.applied.index, &term):
         return 0
-    configuration = log_configuration(&loop.core.log, loop.applied, &configuration_index)
+    configuration = log_configuration(&loop.core.log, loop.applied.index, &configuration_index)
     if configuration.incoming.empty():
         return 0  # a node that joins does not know the voters yet, and its snapshot would be useless (Raft §7)
     job = new_job(JOB_WRITE)
@@ -206,10 +175,10 @@ cdef int snapshot_failed(Loop *loop, SnapshotJob *job) except -1 nogil:
 
 cdef int note_failure(Loop *loop, SnapshotJob *job) except -1 nogil:
     """Publish why a job failed."""
-    pthread_mutex_lock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
     loop.snapshots.stats.failed += 1
     loop.snapshots.last_error = job.error
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
     return 0
 
 
@@ -252,23 +221,23 @@ cdef int snapshot_sealed(Loop *loop, SnapshotJob *job) except -1 nogil:
     snapshots.own = PROGRESS_NONE
     snapshots.backoff = 0
     snapshots.log_since -= snapshots.log_covered
-    if loop.disk_full:
+    if loop.disk.full:
         # Do not repeat this after each entry if the disk is still full.
         snapshots.retry_at = clock_microseconds() + SNAPSHOT_BACKOFF_MIN_US
     keep_newest(loop, job)
-    pthread_mutex_lock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
     snapshots.stats.made += 1
     snapshots.stats.last_us = clock_microseconds() - job.begun_at
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
     report_snapshot(loop)
     return 0
 
 
 cdef void count_one(Loop *loop, uint64_t *counter) noexcept nogil:
     """Increment a counter that other threads read."""
-    pthread_mutex_lock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
     counter[0] += 1
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
 
 
 # Sending
@@ -350,7 +319,7 @@ cdef int receive_chunk(Loop *loop, Update *update) except -1 nogil:
             job.has_message = True
             update.messages_after.erase(update.messages_after.begin() + i)
             break
-    job.ticket = loop.wanted_ticket
+    job.ticket = loop.disk.wanted_ticket
     return worker_put(&snapshots.transfer, job)
 
 
@@ -373,12 +342,10 @@ cdef int chunk_written(Loop *loop, SnapshotJob *job) except -1 nogil:
         return refuse_incoming(loop, job.index)
     count_one(loop, &snapshots.stats.chunks_received)
     if job.has_message:
-        if loop.durable_ticket >= job.ticket:
+        if loop.disk.durable_ticket >= job.ticket:
             send_message(&loop.peers, &job.message, clock_microseconds())
         else:
-            loop.deferred.push_back(zeroed[DeferredMessages]())
-            loop.deferred.back().ticket = loop.wanted_ticket
-            loop.deferred.back().messages.push_back(move(job.message))
+            defer_messages(loop).push_back(move(job.message))
     if job.last:
         snapshots.incoming = PROGRESS_WRITTEN
         snapshots.incoming_ticket = job.ticket
@@ -389,7 +356,7 @@ cdef int maybe_install(Loop *loop) except -1 nogil:
     """Install a received snapshot when the hard state of the step that brought its last chunk is durable."""
     cdef Snapshots *snapshots = loop.snapshots
     cdef SnapshotJob *job
-    if loop.durable_ticket < snapshots.incoming_ticket or snapshots.own == PROGRESS_ENDING:
+    if loop.disk.durable_ticket < snapshots.incoming_ticket or snapshots.own == PROGRESS_ENDING:
         return 0
     if snapshots.incoming_index <= snapshots.index:
         # A snapshot of this node is newer by now, and its file must stay.
@@ -418,26 +385,6 @@ cdef int raise_newer_snapshot(const SnapshotJob *job) except -1 nogil:
         raise NodeFailed((<bytes>job.error).decode(errors="replace"))
 
 
-cdef int move_log_base(Loop *loop, uint64_t index, uint64_t term) except -1 nogil:
-    """Let the log begin after the installed snapshot.
-
-    Later entries stay only if the log has its last entry (Raft, figure 13, rules 6 and 7).
-    """
-    cdef Snapshots *snapshots = loop.snapshots
-    cdef PendingWrite *write
-    loop.backlog.push_back(zeroed[PendingWrite]())
-    write = &loop.backlog.back()
-    write.base_kind = SUBMIT_BASE if log_matches(&loop.core.log, index, term) else SUBMIT_RESET
-    write.base_index = snapshots.base_index = index
-    write.base_term = snapshots.base_term = term
-    snapshots.base_due = False
-    write.has_hard_state = True
-    write.hard_state.term = loop.core.current_term
-    write.hard_state.vote = loop.core.voted_for
-    write.hard_state.commit = index
-    return submit_writes(loop)
-
-
 cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
     """Replace the store by the one that was built from a received snapshot."""
     cdef Snapshots *snapshots = loop.snapshots
@@ -453,15 +400,16 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
         return refuse_incoming(loop, job.index)
     keep_newest(loop, job)
     if job.index > loop.core.commit_index:
+        snapshots.base_index = job.index
+        snapshots.base_term = job.term
+        snapshots.base_due = False
         move_log_base(loop, job.index, job.term)
     if fresh.applied_index > store.applied_index:
         # Readers see a single change. Watches learn that events are missing when they ask for more.
         store_exchange(store, fresh)
-        loop.applied = job.index
-        loop.applied_due = False
         snapshots.log_since = 0
         snapshots.log_covered = 0
-        snapshot_overtook_proposals(loop)
+        skip_to_snapshot(loop, job.index)
         begin_reclaiming(snapshots)
     # Freeing the sessions and events of the old store may take long.
     old_state = new_job(JOB_FREE)
@@ -560,11 +508,11 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
         # The log has caught up without the snapshot. Without this, the core would never stop waiting for its last chunk.
         abandon_incoming(snapshots)
         refuse_incoming(loop, snapshots.incoming_index)
-    if snapshots.base_due:
-        submit_log_base(loop)
+    if snapshots.base_due and submit_log_base(loop, snapshots.base_index, snapshots.base_term):
+        snapshots.base_due = False
     # A full disk is a reason too: a shorter log may free a segment.
     if snapshots.own == PROGRESS_NONE and snapshots.log_bytes and (
-        snapshots.log_since >= max(snapshots.log_bytes, snapshots.size) or (loop.disk_full and snapshots.log_since)
+        snapshots.log_since >= max(snapshots.log_bytes, snapshots.size) or (loop.disk.full and snapshots.log_since)
     ):
         now = clock_microseconds()
         if now >= snapshots.retry_at:
@@ -585,10 +533,10 @@ cdef object snapshots_status(Loop *loop):
     cdef Snapshots *snapshots = loop.snapshots
     cdef SnapshotStats seen
     cdef string words
-    pthread_mutex_lock(&loop.lock)
+    pthread_mutex_lock(&loop.shared.lock)
     seen = snapshots.stats
     words = snapshots.last_error
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
     return {
         "index": seen.index, "bytes": seen.bytes, "made": seen.made, "installed": seen.installed, "failed": seen.failed,
         "chunks_sent": seen.chunks_sent, "chunks_received": seen.chunks_received, "log_bytes": seen.log_bytes,

@@ -54,8 +54,8 @@ cdef int put_followers(sink *out, Loop *loop) except -1 nogil:
     cdef Follower *follower
     cdef uint32_t i
     cdef int count = 0
-    for i in range(loop.stats.followers_count):
-        follower = &loop.stats.followers[i]
+    for i in range(loop.shared.stats.followers_count):
+        follower = &loop.shared.stats.followers[i]
         snprintf(name, sizeof(name), "followers.%llu.match", <unsigned long long>follower.id)
         count += put_number(out, name, follower.match_index)
         snprintf(name, sizeof(name), "followers.%llu.learner", <unsigned long long>follower.id)
@@ -81,7 +81,7 @@ cdef uint64_t resident_bytes() noexcept nogil:
 cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     """Write the answer to REQUEST_STATUS: numbers, then texts. A dot in a name means that the number belongs to a group."""
     cdef size_t start = out.length
-    cdef LoopStats *seen = &loop.stats
+    cdef LoopStats *seen = &loop.shared.stats
     cdef StoreState *store = loop.store
     cdef WalStats disk
     cdef char[32] name
@@ -89,19 +89,19 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     if sink_u16(out, 0) < 0:
         raise_no_memory()
     count += put_number(out, b"id", loop.peers.id)
-    count += put_number(out, b"term", loop.term)
-    count += put_number(out, b"leader", loop.leader)
+    count += put_number(out, b"term", loop.raft.term)
+    count += put_number(out, b"leader", loop.raft.leader)
     count += put_number(out, b"commit", loop.core.commit_index)
-    count += put_number(out, b"applied", loop.applied)
+    count += put_number(out, b"applied", loop.applied.index)
     count += put_number(out, b"last_index", loop.core.log.last_index)
     count += put_number(out, b"durable_index", loop.core.persisted_index)
-    count += put_number(out, b"elections", loop.elections)
-    count += put_number(out, b"leader_changes", loop.leader_changes)
+    count += put_number(out, b"elections", loop.raft.elections)
+    count += put_number(out, b"leader_changes", loop.raft.leader_changes)
     count += put_number(out, b"turns", seen.turns)
-    count += put_number(out, b"steps", loop.steps)
+    count += put_number(out, b"steps", loop.raft.steps)
     count += put_number(out, b"uptime_ms", (clock_microseconds() - loop.queries.started_at) // 1000)
-    count += put_number(out, b"disk.full", loop.disk_full)
-    wal_stats(loop.wal, &disk)
+    count += put_number(out, b"disk.full", loop.disk.full)
+    wal_stats(loop.disk.wal, &disk)
     count += put_number(out, b"disk.batches", disk.batches)
     count += put_number(out, b"disk.bytes", disk.bytes)
     count += put_number(out, b"disk.syncs", disk.syncs)
@@ -113,12 +113,12 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
     count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.snapshot_index)
     count += put_followers(out, loop)
-    count += put_number(out, b"queues.requests", mailbox_size(loop.inbox))
-    count += put_number(out, b"queues.pending", loop.pending)
+    count += put_number(out, b"queues.requests", mailbox_size(loop.requests.inbox))
+    count += put_number(out, b"queues.pending", loop.requests.pending)
     count += put_number(out, b"queues.parked", loop.queries.waiters)
     count += put_number(out, b"queues.writes", loop.core.pending_writes.size())
-    count += put_number(out, b"queues.held", loop.deferred.size())
-    count += put_number(out, b"queues.backlog", loop.backlog.size())
+    count += put_number(out, b"queues.held", loop.disk.deferred.size())
+    count += put_number(out, b"queues.backlog", loop.disk.backlog.size())
     count += put_number(out, b"queues.output_bytes", seen.output_bytes)
     count += put_number(out, b"store.version", store.cluster_version)
     count += put_number(out, b"store.sessions", store.sessions.size())
@@ -144,7 +144,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     if sink_u16(out, <uint16_t>(loop.queries.texts_count + 1)) < 0:
         raise_no_memory()
     put_name(out, b"role")
-    put_name(out, role_names[loop.role])
+    put_name(out, role_names[loop.raft.role])
     if loop.queries.texts != NULL and sink_put(out, loop.queries.texts.bytes, loop.queries.texts.length) < 0:
         raise_no_memory()
     return 0
@@ -152,31 +152,31 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
 
 cdef int publish_stats(Loop *loop) except -1 nogil:
     """Update what other threads may see of the loop."""
-    cdef LoopStats *status = &loop.stats
+    cdef LoopStats *status = &loop.shared.stats
     cdef StoreState *store = loop.store
     cdef int i
-    pthread_mutex_lock(&loop.lock)
-    status.role = loop.role
-    status.term = loop.term
-    status.leader = loop.leader
+    pthread_mutex_lock(&loop.shared.lock)
+    status.role = loop.raft.role
+    status.term = loop.raft.term
+    status.leader = loop.raft.leader
     status.commit = loop.core.commit_index
-    status.applied = loop.applied
+    status.applied = loop.applied.index
     status.last_index = loop.core.log.last_index
     status.durable_index = loop.core.persisted_index
-    status.disk_full = loop.disk_full
-    status.pending = loop.pending
+    status.disk_full = loop.disk.full
+    status.pending = loop.requests.pending
     status.writes = loop.core.pending_writes.size()
-    status.deferred = loop.deferred.size()
-    status.backlog = loop.backlog.size()
+    status.deferred = loop.disk.deferred.size()
+    status.backlog = loop.disk.backlog.size()
     status.turns += 1
     status.waiters = loop.queries.waiters
     status.clients = loop.clients.count
     for i in range(CLIENT_COUNTERS):
         status.client_counters[i] = loop.clients.counters[i]
     status.queries = loop.queries.received
-    status.steps = loop.steps
-    status.elections = loop.elections
-    status.leader_changes = loop.leader_changes
+    status.steps = loop.raft.steps
+    status.elections = loop.raft.elections
+    status.leader_changes = loop.raft.leader_changes
     status.connected = connected_peers(&loop.peers)
     status.unidentified = loop.peers.unidentified
     status.output_bytes = peers_output(&loop.peers)
@@ -190,7 +190,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.log_bytes = loop.core.log.payload_bytes
     publish_followers(loop.core, status)
     publish_snapshots(loop)
-    pthread_mutex_unlock(&loop.lock)
+    pthread_mutex_unlock(&loop.shared.lock)
     return 0
 
 
@@ -212,3 +212,15 @@ cdef void publish_followers(Core *core, LoopStats *status) noexcept nogil:
         follower.learner = progress.learner
         status.followers_count += 1
         preincrement(at)
+
+
+cdef void publish_end(Loop *loop) noexcept nogil:
+    """Tell all threads of this process that the loop has ended."""
+    event_post(loop.event_queue, EVENT_STATE, STATE_STOPPED, 0)
+    pthread_mutex_lock(&loop.shared.lock)
+    loop.shared.stats.leader = 0
+    loop.shared.stats.role = 0
+    loop.shared.stats.connected = 0
+    flag_set(&loop.thread.ended)
+    pthread_cond_broadcast(&loop.shared.changed)
+    pthread_mutex_unlock(&loop.shared.lock)

@@ -46,7 +46,7 @@ cdef void version_answered(Request *request) noexcept nogil:
 
 cdef int ask_version(Loop *loop, Peer *peer, uint64_t now) except -1 nogil:
     """Ask a member which store version it supports."""
-    cdef uint64_t id = loop.next_id
+    cdef uint64_t id = new_id(loop)
     cdef string payload
     cdef Request *request
     append_u64(&payload, id)
@@ -55,13 +55,12 @@ cdef int ask_version(Loop *loop, Peer *peer, uint64_t now) except -1 nogil:
     append_u8(&payload, MEMBERS_VERSIONS)
     if send_frame(&loop.peers, peer.id, KIND_ASK, <const uint8_t *>payload.data(), payload.size()) != PEERS_QUEUED:
         return 0
-    loop.next_id += 1
     request = request_new(REQUEST_MEMBERS, NULL, now + VERSION_TIMEOUT_MS * 1000)
     request_release(request)  # only the loop holds it
     request.callback = version_answered
     request.owner = loop
     request.tag = peer.id
-    loop.pending += 1
+    count_pending(loop, 1)
     loop.members.forwarded[id].request = request
     loop.members.forwarded[id].leader = peer.id
     peer.version_asked = True
@@ -90,18 +89,17 @@ cdef int propose_command(Loop *loop, uint8_t operation, const uint8_t *body, siz
     buffer_release(data)
     event.type = PROPOSE
     event.mode = 1  # also while ordinary proposals are refused
-    event.id = loop.next_id
-    loop.next_id += 1
+    event.id = new_id(loop)
     return loop_step(loop, &event)
 
 
 cdef inline bint needs_new_version(Loop *loop) noexcept nogil:
     """Return whether this leader should now raise the version, or give the cluster an origin."""
     cdef StoreState *store = loop.store
-    if loop.role != LEADER or (store.cluster_version >= STORE_VERSION and has_origin(store.origin)):
+    if loop.raft.role != LEADER or (store.cluster_version >= STORE_VERSION and has_origin(store.origin)):
         return False
     # Members that join by a change in progress must support it too.
-    return loop.members.settled and loop.applied >= loop.core.term_start_index
+    return loop.members.settled and loop.applied.index >= loop.core.term_start_index
 
 
 cdef int raise_version(Loop *loop, uint64_t now) except -1 nogil:
@@ -157,11 +155,11 @@ cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
     cdef uint8_t[8] nothing
     if has_origin(store.origin):
         set_origin(&loop.peers, store.origin)
-    if loop.role != LEADER:
+    if loop.raft.role != LEADER:
         return 0
     if needs_new_version(loop) and now >= loop.members.next_version_check:
         raise_version(loop, now)
-    if not store.due.empty() and loop.core.log.last_index == loop.applied:
+    if not store.due.empty() and loop.core.log.last_index == loop.applied.index:
         memset(nothing, 0, sizeof(nothing))
         # An entry that does nothing else: it compacts the history up to revision 0.
         return propose_command(loop, OPERATION_COMPACT_HISTORY, nothing, sizeof(nothing))

@@ -46,9 +46,9 @@ cdef int encode_topology(Loop *loop) except -1 nogil:
     out[0][0] = CLIENT_VERSION
     memcpy(out.data() + 1, loop.peers.cluster, CLUSTER_ID)
     store_le64(out.data() + 17, loop.peers.id)
-    store_le64(out.data() + 25, loop.leader)
-    store_le64(out.data() + 33, loop.term)
-    store_le64(out.data() + 41, loop.applied)
+    store_le64(out.data() + 25, loop.raft.leader)
+    store_le64(out.data() + 33, loop.raft.term)
+    store_le64(out.data() + 41, loop.applied.index)
     for i in range(members.incoming.size()):
         put_member(out, loop.core, members, members.incoming[i])
         count += 1

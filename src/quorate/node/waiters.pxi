@@ -138,11 +138,16 @@ cdef uint64_t acquisition_hash(const Queries *queries, uint64_t session, uint64_
     return xxh3_64(both, 16, queries.seed ^ HASH_ACQUISITION)
 
 
+cdef inline void count_abandoned(Queries *queries, uint32_t requests) noexcept nogil:
+    """Note that so many requests have lost their client. Some of them may be parked."""
+    queries.abandoned += requests
+
+
 cdef int park_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
     """Park a request until its time is over. It does not count as pending meanwhile."""
     cdef Queries *queries = &loop.queries
     cdef pair[uint64_t, Waiter *] entry
-    loop.pending -= 1
+    count_pending(loop, -1)
     queries.waiters += 1
     count_waiter(waiter.request, 1)
     list_append(queries, waiter)
@@ -165,7 +170,7 @@ cdef int park_for_revision(Loop *loop, Waiter *waiter, uint64_t revision) except
 cdef void unpark_waiter(Loop *loop, Waiter *waiter) noexcept nogil:
     """Remove a waiter from all indexes. Its request counts as pending again, and the caller frees the waiter."""
     cdef Queries *queries = &loop.queries
-    loop.pending += 1
+    count_pending(loop, 1)
     queries.waiters -= 1
     count_waiter(waiter.request, -1)
     list_remove(queries, waiter)
