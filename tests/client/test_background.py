@@ -95,7 +95,7 @@ def test_cancelled_timers_are_removed() -> None:
     far = time.monotonic() + 600
     for _ in range(5000):
         loop.at(far, lambda: None).cancel()
-    assert len(loop._timers) < 1000
+    assert len(loop._timers) + len(loop._fresh) < 1000
     loop.close()
 
 

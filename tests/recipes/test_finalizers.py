@@ -23,6 +23,7 @@ def take_item(client):
 WORK = {
     "lock": lambda client: use(client.lock("x")),
     "reentrant lock": lambda client: use(client.lock("x", reentrant=True)),
+    "background release": lambda client: use(client.lock("x", background_release=True)),
     "multi_lock": lambda client: use(client.multi_lock(["x", "y"])),
     "rwlock": lambda client: use(client.rwlock("x").write()),
     "semaphore": lambda client: use(client.semaphore("x", 2).acquire()),

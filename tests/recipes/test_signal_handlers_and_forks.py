@@ -58,6 +58,7 @@ def enter_and_leave(handle: Any) -> None:
 WORK: dict[str, Callable[[quorate.Client], Any]] = {
     "lock": lambda client: enter_and_leave(client.lock("x", on_suspect=lambda: None, on_lost=lambda why: None)),
     "lock with max_hold": lambda client: enter_and_leave(client.lock("x", max_hold=30.0)),
+    "background release": lambda client: [enter_and_leave(client.lock(name, background_release=True)) for name in "xy"],
     "multi_lock": lambda client: enter_and_leave(client.multi_lock(["x", "y"], on_lost=lambda why: None)),
     "write lock": lambda client: enter_and_leave(client.rwlock("z").write()),
     "sticky_lock": lambda client: enter_and_leave(client.sticky_lock("s")),

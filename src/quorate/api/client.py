@@ -366,6 +366,7 @@ class Client:
         max_hold: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        background_release: bool = False,
     ) -> Lock:
         """Return a :class:`Lock` that excludes every other process of the cluster. Nothing is sent yet.
 
@@ -375,13 +376,16 @@ class Client:
         - ``max_hold``: the lock is lost after this many seconds, even if the process runs.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
+        - ``background_release``: leaving the block queues the release and returns. A later acquisition by this client
+          finds the lock released, and :meth:`close` waits for the release. If it shows that the lock had been lost,
+          ``on_lost`` is called.
         """
         with lazy_import():
             from quorate.recipes.lock import Lock
 
         return Lock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
-            on_suspect=on_suspect, on_lost=on_lost,
+            on_suspect=on_suspect, on_lost=on_lost, background_release=background_release,
         )  # fmt: skip
 
     def multi_lock(
@@ -644,11 +648,14 @@ class Client:
         return Client(self._core.inside(prefix), self._runner)
 
     def close(self) -> None:
-        """Close the client and its sessions. A second call does nothing."""
+        """Close the client and its sessions. A second call does nothing.
+
+        It first waits for releases in the background, at most for the client's timeout.
+        """
         if self._owns:
             if self._services is not None:
                 self._services._end()
-            self._runner.call(self._core.backend.close)  # it may stop a node, which takes a moment
+            self._runner.call(self._core.close)  # it may stop a node, which takes a moment
             self._runner.close()
 
     def __enter__(self) -> Client:

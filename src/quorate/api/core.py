@@ -30,6 +30,7 @@ from quorate.errors import (
     RequestTimeout,
 )
 from quorate.limits import LABEL_BYTES_MAX
+from quorate.recipes.release_queue import ReleaseQueue
 from quorate.store import KeyValue, Reader, commands
 from quorate.store._store import decode_parts
 from quorate.store.views import Result, ResultFlag
@@ -121,16 +122,26 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; each method gives a flow."""
 
-    __slots__ = ("backend", "prefix", "timeout")
+    __slots__ = ("backend", "prefix", "releases", "timeout")
 
-    def __init__(self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT) -> None:
+    def __init__(
+        self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
+    ) -> None:
         self.backend = backend
         self.prefix = prefix
         self.timeout = timeout
+        self.releases = releases or ReleaseQueue(timeout)
 
     def inside(self, prefix: Key) -> Core:
         """The same inside a namespace."""
-        return Core(self.backend, key_of(prefix, self.prefix), self.timeout)
+        return Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
+
+    def close(self) -> None:
+        """Wait for releases that are under way, and close the backend. Blocks."""
+        try:
+            self.releases.drain()
+        finally:
+            self.backend.close()
 
     def seconds(self, timeout: float | None) -> float:
         """The time limit of a call: the one given, or the client's own."""

@@ -23,6 +23,8 @@ from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
 from quorate.node.membership import first_members
 from quorate.node.node import NativeNode
+from quorate.recipes.release_queue import ReleaseQueue
+from quorate.recipes.weak_values import WeakValues
 from quorate.storage.directory import Identity
 
 __all__ = ["Node", "local"]
@@ -78,6 +80,7 @@ class Node:
         }  # fmt: skip
         identity = Identity.of(data_dir)
         self._secret = secret
+        self._release_queues: WeakValues[int, ReleaseQueue] = WeakValues()  # of the clients of this node
         self._socket = socket_path(data_dir) if shared else None
         self._sharing: Sharing | None = None
         if self._socket is not None:
@@ -147,10 +150,14 @@ class Node:
 
         A shared node goes on in another process that has started it.
         """
-        if self._sharing is not None:
-            self._sharing.stop()
-        else:
-            self._native.stop()
+        try:
+            for releases in self._release_queues.values():
+                releases.drain()
+        finally:
+            if self._sharing is not None:
+                self._sharing.stop()
+            else:
+                self._native.stop()
 
     def reload_secret(self) -> bool:
         """Read the file with the secret again, after it was replaced. Return whether it has changed.
@@ -185,9 +192,12 @@ class Node:
 
     def _core(self) -> Core:
         if self._socket is None:
-            return Core(EmbeddedBackend(self._native))
-        address, secret = f"unix:{self._socket}", self._secret
-        return Core(RemoteBackend(lambda: NativeClient([address], secret=secret_of(secret))))
+            core = Core(EmbeddedBackend(self._native))
+        else:
+            address, secret = f"unix:{self._socket}", self._secret
+            core = Core(RemoteBackend(lambda: NativeClient([address], secret=secret_of(secret))))
+        self._release_queues[id(core.releases)] = core.releases
+        return core
 
     def client(self) -> Client:
         """Return a client of the cluster that uses this node. It is closed with the node.

@@ -32,10 +32,10 @@ T = TypeVar("T")
 
 LEAVE_SECONDS: Final = 5.0
 """How long closing a client waits for running flows."""
-FRESH_MOST: Final = 1024
-"""New timers after which the loop looks at them, to drop the canceled ones."""
-CALM_SECONDS: Final = 0.25
-"""How often the loop looks at its timers while they are created and canceled frequently."""
+TIDY_TIMERS: Final = 1024
+"""Canceled timers are removed from the heap when it has doubled and grown by this many."""
+CALM_SECONDS: Final = 0.5
+"""How often the loop looks at its timers while new ones are set. Setting a timer that is due later does not wake it."""
 
 _log = logging.getLogger("quorate.client")
 
@@ -61,6 +61,7 @@ class BackgroundTask:
         if self._call is not None:
             self._call = None
             self.done = True
+            self._background._fresh.pop(self, None)
         else:
             with contextlib.suppress(QuorateError):  # the loop has ended, or belongs to the parent process
                 self._background._soon(self._stop)
@@ -91,10 +92,12 @@ class BackgroundLoop:
         self._loop: asyncio.AbstractEventLoop | None = None  # set by the thread
         self._calls: Final[deque[Callable[[], Any]]] = deque()  # that the loop will make
         self._runner: Final = AsyncRunner()  # for flows in this loop
-        self._fresh: Final[deque[tuple[float, int, BackgroundTask]]] = deque()  # timers that the loop has not seen yet
+        # Timers that the loop has not seen yet. Most are canceled before it does, and then cost it nothing.
+        self._fresh: Final[dict[BackgroundTask, tuple[float, int, BackgroundTask]]] = {}
         self._timers: list[tuple[float, int, BackgroundTask]] = []  # a heap; used only by the loop
-        self._tidy_at = FRESH_MOST  # length of the heap at which canceled timers are removed; used only by the loop
+        self._tidy_at = TIDY_TIMERS  # length of the heap at which canceled timers are removed; used only by the loop
         self._numbers = itertools.count()
+        self._has_new_timers = False  # since the loop last looked, even if they were canceled
         self._wakes_at = math.inf  # when the loop will look at the timers next
         self._alarm: asyncio.TimerHandle | None = None  # used only by the loop
         self._tasks: set[BackgroundTask] = set()  # running flows; used only by the loop
@@ -118,9 +121,10 @@ class BackgroundLoop:
         task = BackgroundTask(self)
         task._call = call
         # The loop sets _wakes_at before it checks for fresh timers one last time, so no timer is missed.
-        self._fresh.append((seconds, next(self._numbers), task))
-        if seconds < self._wakes_at or not len(self._fresh) % FRESH_MOST:
-            self._wakes_at = min(seconds, self._wakes_at)
+        self._fresh[task] = (seconds, next(self._numbers), task)
+        self._has_new_timers = True
+        if seconds < self._wakes_at:
+            self._wakes_at = seconds
             self._soon(self._look)
         return task
 
@@ -237,22 +241,17 @@ class BackgroundLoop:
         assert loop is not None, "it runs in this loop"
         due: list[BackgroundTask] = []
         now = loop.time()  # the clock of time.monotonic()
-        cancelled = False
+        is_busy, self._has_new_timers = self._has_new_timers, False
         while True:
-            while self._fresh:
-                timer = self._fresh.popleft()
-                if timer[2].cancelled:
-                    cancelled = True
-                else:
-                    heapq.heappush(self._timers, timer)
+            with contextlib.suppress(KeyError):  # there are no more
+                while True:
+                    heapq.heappush(self._timers, self._fresh.popitem()[1])
             while self._timers and (self._timers[0][0] <= now or self._timers[0][2].cancelled):
                 task = heapq.heappop(self._timers)[2]
-                if task.cancelled:
-                    cancelled = True
-                else:
+                if not task.cancelled:
                     due.append(task)
             following = self._timers[0][0] if self._timers else math.inf
-            if cancelled:
+            if is_busy:
                 # Short locks create and cancel many timers. The next ones should not wake the loop.
                 following = min(following, now + CALM_SECONDS)
             self._wakes_at = following
@@ -261,7 +260,7 @@ class BackgroundLoop:
         if len(self._timers) > self._tidy_at:
             self._timers = [timer for timer in self._timers if not timer[2].cancelled]
             heapq.heapify(self._timers)
-            self._tidy_at = 2 * len(self._timers) + FRESH_MOST
+            self._tidy_at = 2 * len(self._timers) + TIDY_TIMERS
         if self._alarm is not None:
             self._alarm.cancel()
         self._alarm = None if math.isinf(following) else loop.call_at(following, self._look)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import threading
 import weakref
@@ -25,9 +26,12 @@ from quorate.recipes.context import Notifier
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
 from quorate.recipes.options import PermitOptions, wait_seconds
+from quorate.recipes.undo import FOREVER
 from quorate.recipes.weak_values import WeakValues
 
 __all__ = ["Acquisition", "PermitHolders", "Scope"]
+
+_log = logging.getLogger("quorate.recipes")
 
 
 class Scope(Protocol):
@@ -76,13 +80,29 @@ class Acquisition:
         if watcher is None or grant is None:
             raise Rejected(f"{self.options.label} is being released already")
         watcher.end()
+        context = self.options.context
+        seconds = context.seconds(timeout)
+        if self.options.background_release and loss is None and grant.held():
+            self.scope = None  # a loss that is reported later must not cancel what the task does by then
+            flow = self._release_unawaited(grant)
+            context.releases.submit(grant.name, grant.client_session, flow, context.backend.background)
+            return
         try:
-            yield from permits.release(self.options, grant, self.options.context.seconds(timeout))
+            yield from permits.release(self.options, grant, seconds)
             if loss is not None:
                 raise LockLost(f"{self.options.label} was lost: {loss}")
         except LockLost as lost:
             self._report_loss(loss or grant.over or str(lost))  # the watcher may not have done so yet
             raise
+
+    def _release_unawaited(self, grant: Grant) -> Flow[None]:
+        """Release the permit for a caller that has gone on, and so cannot get LockLost."""
+        try:
+            yield from permits.release(self.options, grant, FOREVER, lingers=True)
+        except LockLost as lost:
+            if self.options.on_lost is None:
+                _log.warning("%s was lost before its release: %s", self.options.label, grant.over or lost)
+            self._report_loss(grant.over or str(lost))
 
     def abandon(self, reason: str = "it was released") -> None:
         """Release the permit in the background, however far the acquisition came. Never blocks and never raises."""

@@ -21,6 +21,7 @@ from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread, rest_if_over_in_loop
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
+from quorate.recipes.release_queue import ReleaseQueue
 
 __all__ = [
     "Notifier",
@@ -57,6 +58,10 @@ class RecipeContext(Protocol):
     @property
     def timeout(self) -> float:
         """Seconds that a call waits by default."""
+
+    @property
+    def releases(self) -> ReleaseQueue:
+        """The releases that the client has sent without waiting for their answers."""
 
     def seconds(self, timeout: float | None) -> float:
         """Return the time limit of a call: the given one, or the client's own."""

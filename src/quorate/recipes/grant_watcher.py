@@ -70,12 +70,12 @@ class GrantWatcher:
         self._is_late = False  # a renewal is overdue
         self._trusted = Slot(True)  # taken by the caller that reports a doubt; full while there is none
         self._tasks: dict[str, BackgroundTask] = {}  # in the background, by purpose; canceled at the end
-        self._stop_listening: Callable[[], None] = lambda: None
+        self._listening: Slot[Callable[[], None]] = Slot()  # holds the function that ends the session's callbacks
 
     def start(self) -> GrantWatcher:
         """Begin to watch. The callbacks may be called before this returns."""
         grant, backend = self._grant, self._context.backend
-        self._stop_listening = backend.on_session_event(grant.client_session, self._session_changed)
+        self._listening.put(backend.on_session_event(grant.client_session, self._session_changed))
         if not self._watching:
             self._stop_listening()  # the session was lost before the line above returned
         if grant.client_session.state == "lost":  # before anybody listened
@@ -123,6 +123,11 @@ class GrantWatcher:
             is_revoked = standing is not None and standing.state == "revoked"
             reason = revocation(standing) if standing is not None and is_revoked else "its session has ended"
         self.lost(reason)
+
+    def _stop_listening(self) -> None:
+        # The function refers to this watcher. Keeping it would leave a reference cycle behind each acquisition.
+        if (stop := self._listening.take()) is not None:
+            stop()
 
     def _stop(self) -> None:
         self._stop_listening()

@@ -66,6 +66,9 @@ class AsyncLockable(TaskHandle):
 
         Raises Rejected if the lock is not held, and LockLost if it was lost. After any other error the lock is released
         in the background.
+
+        With ``background_release`` this returns without waiting for the cluster, and raises LockLost only for a loss
+        that is known already.
         """
         await self._release(timeout, token)
 
@@ -122,6 +125,9 @@ class Lockable(ThreadHandle):
 
         Raises Rejected if the lock is not held, and LockLost if it was lost. After any other error the lock is released
         in the background.
+
+        With ``background_release`` this returns without waiting for the cluster, and raises LockLost only for a loss
+        that is known already.
         """
         self._release(timeout, token)
 

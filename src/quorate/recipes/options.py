@@ -32,6 +32,7 @@ class PermitOptions:
     capacity: int = 1
     units: int = 1
     value: bytes = b""  # visible to others while the permit is held
+    background_release: bool = False
 
     @property
     def shown_name(self) -> str:
@@ -57,6 +58,7 @@ def permit_options(
     on_suspect: Callable[[], Any] | None = None,
     on_lost: Callable[[str], Any] | None = None,
     capacity: int = 1,
+    background_release: bool = False,
 ) -> PermitOptions:
     """Return checked options. Raises InvalidArgument."""
     return PermitOptions(
@@ -71,6 +73,7 @@ def permit_options(
         callback_of(on_suspect, "on_suspect"),
         callback_of(on_lost, "on_lost"),
         capacity,
+        background_release=bool(background_release),
     )
 
 

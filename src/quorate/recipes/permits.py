@@ -60,6 +60,7 @@ def acquire(options: PermitOptions, timeout: float, client_session: ClientSessio
     deadline = time.monotonic() + (timeout or context.timeout)
     while True:
         session = context.backend.pooled(options.lease) if client_session is None else client_session
+        yield from context.releases.wait_for_other_session(options.name, session, deadline)
         try:
             return (yield from _request(options, session, timeout > 0, deadline))
         except LockLost:
@@ -148,16 +149,20 @@ def _wait_for_grant(
             return standing.token
 
 
-def release(options: PermitOptions, grant: Grant, timeout: float) -> Flow[None]:
+def release(options: PermitOptions, grant: Grant, timeout: float, *, lingers: bool = False) -> Flow[None]:
     """Release a permit. Raises LockLost if it was not held any more.
 
-    After any other error the permit is released in the background, as soon as the cluster can be reached.
+    After any other error the permit is released in the background, as soon as the cluster can be reached. With
+    ``lingers``, the session waits about a millisecond for its next command, so that both share a commit.
     """
     client_session = grant.client_session
+    submit = client_session.submit
+    if lingers:
+        submit = getattr(client_session, "submit_lingering", submit)  # other services commit each command separately
     before = grant.over
     grant.over = before or "it was released"
     try:
-        _, encoded = yield client_session.submit(commands.release(session=1, acquisition=grant.acquisition), timeout)
+        _, encoded = yield submit(commands.release(session=1, acquisition=grant.acquisition), timeout)
     except SessionLost as lost:
         grant.over = before or client_session.loss or str(lost)
         raise LockLost(f"{options.label} was lost before its release: {grant.over}", outcome=lost.outcome) from None

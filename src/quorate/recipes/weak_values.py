@@ -34,6 +34,10 @@ class WeakValues(Generic[K, V]):
         reference = self._references.get(key)
         return None if reference is None else reference()
 
+    def values(self) -> list[V]:
+        """Return the values that are alive."""
+        return [value for reference in self._references.copy().values() if (value := reference()) is not None]
+
     def __setitem__(self, key: K, value: V) -> None:
         self._references[key] = weakref.ref(value)
         if len(self._references) > self._sweep_at:

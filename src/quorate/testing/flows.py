@@ -32,6 +32,7 @@ from typing import Any, Final, Generic, TypeVar, final
 
 from quorate.client.flow import Flow, Pause, Step, seconds
 from quorate.errors import ConnectionLost, QuorateError
+from quorate.recipes.release_queue import ReleaseQueue
 from quorate.store import Store, commands
 from quorate.store.views import Result, SessionEnd
 from quorate.testing._flow_backend import RigBackend, RigBackgroundTask
@@ -135,6 +136,7 @@ class FlowClient:
         self.label: Final = label
         self.prefix: Final = prefix
         self.timeout: Final = timeout
+        self.releases: Final = ReleaseQueue(timeout)
         self.lanes: list[RigSession] = []
         self.timers: list[RigBackgroundTask] = []
         self.listeners: list[tuple[RigSession, Callable[[str], None]]] = []

@@ -14,7 +14,7 @@ __all__ = ["Locks"]
 
 
 class Locks(Workload):
-    """``client.lock``."""
+    """``client.lock``, half of the time with ``background_release``."""
 
     name = "locks"
     claim = "mutual exclusion: tokens grow, holders do not overlap, fencing works"
@@ -27,7 +27,7 @@ class Locks(Workload):
     def act(self, user: User) -> None:
         """Use one of the locks, from the request to the release."""
         client, name = user.client, user.random.choice(self.NAMES)
-        lock = client.lock(name, lease=self.LEASE)
+        lock = client.lock(name, lease=self.LEASE, background_release=user.random.random() < 0.5)
         timeout = user.random.choice((0.0, 0.2, 2.0))
 
         def acquire() -> int:
