@@ -1,9 +1,10 @@
 """Generate the classes for threads from those for asyncio: ``python tools/sync_faces.py``.
 
-Only the asyncio classes are written by hand. Their twins for threads have the same methods without `await`. Most follow
-at the end of the same file; the client has a file of its own. What truly differs has its own classes, which are named
-Task… and Thread…, or a comment ``# threads:`` with the line for threads. In a docstring, a paragraph that begins with
-"asyncio:" is about asyncio alone.
+Only the asyncio classes are written by hand. Their twins for threads have the same methods without `await`, and stand
+in a file of the same name in the package's ``_sync`` folder. The client's twin is ``api/client.py``.
+
+Code that really differs has its own classes, named Task… and Thread…, or a comment ``# threads:`` with the line for
+threads. In a docstring, a paragraph that begins with "asyncio:" is left out.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ import sys
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "src" / "quorate"
-SOURCES = sorted(path for name in ("api", "mapping", "recipes", "services") for path in (PACKAGE / name).glob("*.py"))
-CLIENT = PACKAGE / "api" / "client.py"
-CLIENT_SOURCE = PACKAGE / "api" / "aio_client.py"
-MARK = "# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.\n"
-CLIENT_HEAD = '"""The client for threads. Generated from aio_client.py by tools/sync_faces.py. Do not edit."""\n\n'
+PACKAGES = ("api", "mapping", "recipes", "services")
+CLIENT = PACKAGE / "api" / "aio_client.py"
+HEAD = '"""{subject} for threads. Generated from {source} by tools/sync_faces.py. Do not edit."""\n\n'
+EXTRA_IMPORTS = "import threading\nfrom threading import get_ident\n"
+"""Names that the rules bring in. Those that a file does not need are dropped."""
 
 RULES = [
     (r"(?m)^( *)\S.*# threads: (.*)$", r"\1\2"),
@@ -70,28 +71,86 @@ def tidy(text: str) -> str:
     return text
 
 
-def generated(path: Path) -> str:
-    """Return what a file should contain."""
-    if path == CLIENT:
-        source = CLIENT_SOURCE.read_text(encoding="utf-8")
-        return tidy(CLIENT_HEAD + for_threads(source[source.index("from __future__") :]))
-    source = path.read_text(encoding="utf-8")
-    by_hand = source.partition(MARK)[0].rstrip() + "\n"
-    lines = by_hand.splitlines(keepends=True)
-    classes = []
-    for node in ast.parse(by_hand).body:
-        if isinstance(node, ast.ClassDef) and node.name.startswith("Async"):
-            first = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
-            classes.append(for_threads("".join(lines[first - 1 : node.end_lineno])))
-    return tidy("\n\n".join([by_hand, MARK + "\n", *classes])) if classes else source
+def asyncio_classes(tree: ast.Module) -> list[ast.ClassDef]:
+    return [node for node in tree.body if isinstance(node, ast.ClassDef) and node.name.startswith("Async")]
+
+
+def module_of(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+
+
+def twin_of(source: Path) -> Path:
+    """Return the path of the file that is generated from this one."""
+    return source.with_name("client.py") if source == CLIENT else source.parent / "_sync" / source.name
+
+
+SOURCES = [
+    path
+    for package in PACKAGES
+    for path in sorted((PACKAGE / package).glob("*.py"))
+    if path == CLIENT or re.search(r"(?m)^class Async", path.read_text(encoding="utf-8"))
+]
+TWIN_MODULES = {module_of(source): module_of(twin_of(source)) for source in SOURCES}
+
+
+def import_for_threads(node: ast.Import | ast.ImportFrom) -> str:
+    """Return statements that import the same names, with the twin in place of each class for asyncio."""
+    if isinstance(node, ast.Import):
+        return f"{ast.unparse(node)}\n"
+    lines = []
+    for alias in node.names:
+        name = alias.asname or alias.name
+        if name.startswith("Async") and node.module in TWIN_MODULES:
+            lines.append(f"from {TWIN_MODULES[node.module]} import {for_threads(name)}\n")
+        else:
+            lines.append(f"from {node.module} import {re.sub(r'^Task(?=[A-Z])', 'Thread', ast.unparse(alias))}\n")
+    return "".join(lines)
+
+
+def shared_names(tree: ast.Module) -> list[str]:
+    """Return the names that a module defines for both kinds of classes."""
+    names = []
+    for node in tree.body:
+        if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
+            names.append(node.name)
+        elif isinstance(node, (ast.Assign, ast.AnnAssign)):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            names += [target.id for target in targets if isinstance(target, ast.Name)]
+    return [name for name in names if not name.startswith(("Async", "__"))]
+
+
+def generated_client() -> str:
+    """Return the client for threads, which is the twin of a whole file."""
+    text = CLIENT.read_text(encoding="utf-8")
+    text = text[text.index("from __future__") :]
+    for module, twin in TWIN_MODULES.items():
+        text = text.replace(f"from {module} import Async", f"from {twin} import Async")
+    return tidy(HEAD.format(subject="The client", source=CLIENT.name) + for_threads(text))
+
+
+def generated(source: Path) -> str:
+    """Return what the twin of a file should contain."""
+    if source == CLIENT:
+        return generated_client()
+    text = source.read_text(encoding="utf-8")
+    tree, lines = ast.parse(text), text.splitlines(keepends=True)
+    imports = [import_for_threads(node) for node in tree.body if isinstance(node, (ast.Import, ast.ImportFrom))]
+    imports += [f"from {module_of(source)} import {name}\n" for name in shared_names(tree)]
+    names, classes = [], []
+    for node in asyncio_classes(tree):
+        first = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
+        names.append(for_threads(node.name))
+        classes.append(for_threads("".join(lines[first - 1 : node.end_lineno])))
+    head = HEAD.format(subject="Classes", source=source.relative_to(PACKAGE).as_posix())
+    return tidy("\n\n".join([head + "".join(imports) + EXTRA_IMPORTS, f"__all__ = {sorted(names)}\n", *classes]))
 
 
 def main() -> None:
-    for path in SOURCES:
-        text = generated(path)
-        if text != path.read_text(encoding="utf-8"):
-            path.write_text(text, encoding="utf-8")
-            print(f"generated {path.relative_to(PACKAGE.parents[1])}")
+    for source in SOURCES:
+        twin, text = twin_of(source), generated(source)
+        if not twin.exists() or text != twin.read_text(encoding="utf-8"):
+            twin.write_text(text, encoding="utf-8")
+            print(f"generated {twin.relative_to(PACKAGE.parents[1])}")
 
 
 if __name__ == "__main__":

@@ -42,34 +42,36 @@ from quorate.version import __version__
 if TYPE_CHECKING:
     from quorate import aio as aio
     from quorate.api import op as op
+    from quorate.api._sync.distributed_lock import DistributedLock
+    from quorate.api._sync.session import Session
+    from quorate.api._sync.watch import Watch
     from quorate.api.client import Client, Transaction
     from quorate.api.connect import connect
-    from quorate.api.distributed_lock import DistributedLock
     from quorate.api.node import Node, local
-    from quorate.api.session import Session
-    from quorate.api.watch import Event, Watch
+    from quorate.api.watch import Event
     from quorate.client.backend import Member, State
     from quorate.client.capabilities import Capabilities
     from quorate.config import RaftConfig
-    from quorate.mapping.live import Updates
-    from quorate.mapping.mapping import LiveMapping
-    from quorate.recipes.barrier import Barrier
-    from quorate.recipes.counter import Counter
-    from quorate.recipes.double_barrier import DoubleBarrier
-    from quorate.recipes.election import Election, Leader, Observation, Term
-    from quorate.recipes.group import Group, GroupWatch, Membership
+    from quorate.mapping._sync.live import Updates
+    from quorate.mapping._sync.mapping import LiveMapping
+    from quorate.recipes._sync.barrier import Barrier
+    from quorate.recipes._sync.counter import Counter
+    from quorate.recipes._sync.double_barrier import DoubleBarrier
+    from quorate.recipes._sync.election import Election, Observation, Term
+    from quorate.recipes._sync.group import Group, GroupWatch, Membership
+    from quorate.recipes._sync.lock import Lock
+    from quorate.recipes._sync.multi_lock import MultiLock
+    from quorate.recipes._sync.queue import Item, Queue
+    from quorate.recipes._sync.ring import LiveRing
+    from quorate.recipes._sync.rwlock import RWLock, Takeable
+    from quorate.recipes._sync.semaphore import Permits, Semaphore
+    from quorate.recipes._sync.sticky import StickyLock
+    from quorate.recipes.election import Leader
     from quorate.recipes.group_view import Change, GroupMember
     from quorate.recipes.inspection import Claim
-    from quorate.recipes.lock import Lock
-    from quorate.recipes.multi_lock import MultiLock
-    from quorate.recipes.queue import Item, Queue
-    from quorate.recipes.ring import LiveRing
-    from quorate.recipes.rwlock import RWLock, Takeable
-    from quorate.recipes.semaphore import Permits, Semaphore
-    from quorate.recipes.sticky import StickyLock
+    from quorate.services._sync.registration import Registration
+    from quorate.services._sync.services import Services
     from quorate.services.instance import Instance
-    from quorate.services.registration import Registration
-    from quorate.services.services import Services
     from quorate.store import KeyValue
     from quorate.store.views import EventKind
 
@@ -148,47 +150,47 @@ __all__ = [
 ]
 
 _LATER: Final = {
-    "LiveMapping": "mapping.mapping",
-    "LiveRing": "recipes.ring",
+    "LiveMapping": "mapping._sync.mapping",
+    "LiveRing": "recipes._sync.ring",
     "Capabilities": "client.capabilities",
     "Change": "recipes.group_view",
     "GroupMember": "recipes.group_view",
-    "Membership": "recipes.group",
-    "GroupWatch": "recipes.group",
-    "Group": "recipes.group",
-    "Item": "recipes.queue",
-    "Queue": "recipes.queue",
-    "DistributedLock": "api.distributed_lock",
-    "MultiLock": "recipes.multi_lock",
-    "Barrier": "recipes.barrier",
-    "DoubleBarrier": "recipes.double_barrier",
+    "Membership": "recipes._sync.group",
+    "GroupWatch": "recipes._sync.group",
+    "Group": "recipes._sync.group",
+    "Item": "recipes._sync.queue",
+    "Queue": "recipes._sync.queue",
+    "DistributedLock": "api._sync.distributed_lock",
+    "MultiLock": "recipes._sync.multi_lock",
+    "Barrier": "recipes._sync.barrier",
+    "DoubleBarrier": "recipes._sync.double_barrier",
     "Claim": "recipes.inspection",
     "Client": "api.client",
-    "Counter": "recipes.counter",
-    "Election": "recipes.election",
+    "Counter": "recipes._sync.counter",
+    "Election": "recipes._sync.election",
     "Event": "api.watch",
     "EventKind": "store.views",
     "Instance": "services.instance",
     "KeyValue": "store",
     "Leader": "recipes.election",
-    "Lock": "recipes.lock",
+    "Lock": "recipes._sync.lock",
     "Member": "client.backend",
     "Node": "api.node",
-    "Observation": "recipes.election",
-    "Permits": "recipes.semaphore",
-    "RWLock": "recipes.rwlock",
+    "Observation": "recipes._sync.election",
+    "Permits": "recipes._sync.semaphore",
+    "RWLock": "recipes._sync.rwlock",
     "RaftConfig": "config",
-    "Registration": "services.registration",
-    "Semaphore": "recipes.semaphore",
-    "Services": "services.services",
-    "Session": "api.session",
+    "Registration": "services._sync.registration",
+    "Semaphore": "recipes._sync.semaphore",
+    "Services": "services._sync.services",
+    "Session": "api._sync.session",
     "State": "client.backend",
-    "StickyLock": "recipes.sticky",
-    "Takeable": "recipes.rwlock",
-    "Term": "recipes.election",
+    "StickyLock": "recipes._sync.sticky",
+    "Takeable": "recipes._sync.rwlock",
+    "Term": "recipes._sync.election",
     "Transaction": "api.client",
-    "Updates": "mapping.live",
-    "Watch": "api.watch",
+    "Updates": "mapping._sync.live",
+    "Watch": "api._sync.watch",
     "connect": "api.connect",
     "local": "api.node",
 }

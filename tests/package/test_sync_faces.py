@@ -6,10 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from sync_faces import SOURCES, generated
+from sync_faces import PACKAGE, SOURCES, generated, twin_of
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_generated_classes_are_up_to_date(path: Path) -> None:
     pytest.importorskip("ruff")  # which formats them
-    assert path.read_text(encoding="utf-8") == generated(path), "run: python tools/sync_faces.py"
+    assert twin_of(path).read_text(encoding="utf-8") == generated(path), "run: python tools/sync_faces.py"
+
+
+def test_every_generated_file_has_a_source() -> None:
+    files = {path for path in PACKAGE.glob("*/_sync/*.py") if path.name != "__init__.py"}
+    assert files <= {twin_of(source) for source in SOURCES}

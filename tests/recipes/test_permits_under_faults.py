@@ -17,7 +17,7 @@ from effort import effort
 from quorate.errors import Indeterminate, NotHappened, QuorateError, SessionLost
 from quorate.recipes import permits
 from quorate.recipes.acquisition import PermitHolders
-from quorate.recipes.election import Observer
+from quorate.recipes.election import LeaderObserver
 from quorate.recipes.options import permit_options
 from quorate.recipes.rwlock import _rwlock_options, _side
 from quorate.recipes.sticky import StickyHolders
@@ -177,13 +177,13 @@ def test_observers_get_the_last_leader() -> None:
         with seeded(seed), FlowRig() as rig:
             run = HolderRun(rig, seed, 1, candidate)
             watcher = rig.client("watcher")
-            following = Observer(watcher, NAME)
+            following = LeaderObserver(watcher, NAME)
             seen: list[int] = []
             looks: list[FlowTask[Any]] = []
 
             def look(
                 looks: list[FlowTask[Any]] = looks, seen: list[int] = seen, rig: FlowRig = rig,
-                following: Observer = following, watcher: FlowClient = watcher, run: HolderRun = run,
+                following: LeaderObserver = following, watcher: FlowClient = watcher, run: HolderRun = run,
             ) -> None:  # fmt: skip
                 if looks and not looks[-1].done:
                     if run.storm.random.random() < 0.1:

@@ -80,16 +80,16 @@ client.close()
 """
 
 
-def run(program: str, one_node: quorate.Node, name: str) -> None:
+def assert_program_succeeds(program: str, one_node: quorate.Node, name: str) -> None:
     url = f"{url_of(one_node).rstrip('/')}/{name}/"
     done = subprocess.run([sys.executable, "-c", program, url], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
 def test_forked_worker_continues_with_the_settings_of_its_parent(one_node: quorate.Node) -> None:
-    run(FORKED, one_node, "forked")
+    assert_program_succeeds(FORKED, one_node, "forked")
 
 
 def test_other_greenlets_run_during_waits(one_node: quorate.Node) -> None:
     pytest.importorskip("gevent")
-    run(GREEN, one_node, "green")
+    assert_program_succeeds(GREEN, one_node, "green")

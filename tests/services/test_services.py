@@ -120,21 +120,22 @@ def test_killed_process_disappears(one_node: quorate.Node, threads: quorate.Clie
 
 def test_lost_session_is_replaced(threads: quorate.Client) -> None:
     with threads.services.register("api", "127.0.0.1", 8000, ttl=2.0) as registration:
-        old = registration._entry._listing._session
+        old = registration._registrar._listing._session
         old.limit(0)  # as if the process had been paused for longer than the time to live
-        assert until(lambda: registration._entry._listing._session is not old, PATIENCE)
+        assert until(lambda: registration._registrar._listing._session is not old, PATIENCE)
         assert until(lambda: addresses(threads.services.discover("api")) == ["127.0.0.1:8000"], PATIENCE)
 
 
 def test_failed_registration_leaves_nothing(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The key may have been written although the answer was lost."""
-    put = quorate.Client.put
+    backend = threads._core.backend
+    write = backend.write
 
-    def interrupted(*arguments: Any, **named: Any) -> None:
-        put(*arguments, **named)
+    def interrupted(*arguments: Any) -> Any:
+        yield from write(*arguments)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(quorate.Client, "put", interrupted)
+    monkeypatch.setattr(backend, "write", interrupted)
     with pytest.raises(KeyboardInterrupt):
         threads.services.register("api", "127.0.0.1", 1)
     monkeypatch.undo()
@@ -245,8 +246,8 @@ def test_http_checks(client: Any, web: Any) -> None:
 def test_redirect_is_not_followed(threads: quorate.Client, web: Any) -> None:
     web.status = 302
     with threads.services.register("api", "127.0.0.1", web.server_port, check=HTTPCheck("/health", fall=1, **SOON)):
-        entry = threads.services._entries[-1]
-        assert until(lambda: "302" in entry._monitors[0].reason, PATIENCE)
+        registrar = threads.services._registrars[-1]
+        assert until(lambda: "302" in registrar._monitors[0].reason, PATIENCE)
         assert status(threads.services) == "failing"
 
 
@@ -271,7 +272,7 @@ def test_function_that_never_returns_is_started_once(threads: quorate.Client) ->
         release.wait(PATIENCE)
 
     with threads.services.register("api", "127.0.0.1", 1, check=CallCheck(hang, interval=0.02, timeout=0.02, fall=3)):
-        monitor = threads.services._entries[-1]._monitors[0]
+        monitor = threads.services._registrars[-1]._monitors[0]
         assert until(lambda: "did not end within 0.02 s" in monitor.reason, PATIENCE)
         time.sleep(0.1)
         assert len(calls) == 1
@@ -353,12 +354,12 @@ def test_invalid_addresses_are_refused(threads: quorate.Client, arguments: Any, 
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({"tags": "v2"}, "expected a list of text"),
+        ({"tags": "v2"}, "expected a list of strings"),
         ({"metadata": ["a"]}, "expected a dictionary"),
         ({"weight": 0}, "expected a number above 0"),
         ({"check": "/health"}, r"expected HTTPCheck\(\"/health\"\)"),
         ({"check": Check()}, "expected HTTPCheck"),
-        ({"ttl": 0}, "a ttl is a number of seconds above 0"),
+        ({"ttl": 0}, "invalid ttl 0: expected a number of seconds above 0"),
     ],
 )
 def test_invalid_options_are_refused(threads: quorate.Client, options: Any, advice: str) -> None:

@@ -364,7 +364,7 @@ class Client:
         with lazy_import():
             from quorate.mapping.mapping import AsyncLiveMapping
 
-        return await AsyncLiveMapping.open(self, prefix, type, timeout)
+        return await AsyncLiveMapping.open(self._core, self._runner, prefix, type, timeout)
 
     @property
     def services(self) -> AsyncServices:
@@ -373,7 +373,7 @@ class Client:
             with lazy_import():
                 from quorate.services.services import AsyncServices
 
-            self._services = AsyncServices(self)
+            self._services = AsyncServices(self._core, self._runner)
         return self._services
 
     # Recipes

@@ -8,9 +8,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, final, overload
 
 from quorate.api import op
+from quorate.api._sync.session import Session
+from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
-from quorate.api.session import Session
-from quorate.api.watch import Watch
 from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
@@ -20,20 +20,20 @@ from quorate.recipes.context import ThreadRunner
 from quorate.store import KeyValue
 
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
-    from quorate.mapping.mapping import LiveMapping
-    from quorate.recipes.barrier import Barrier
-    from quorate.recipes.counter import Counter
-    from quorate.recipes.double_barrier import DoubleBarrier
-    from quorate.recipes.election import Election
-    from quorate.recipes.group import Group
-    from quorate.recipes.lock import Lock
-    from quorate.recipes.multi_lock import MultiLock
-    from quorate.recipes.queue import Queue
-    from quorate.recipes.ring import LiveRing
-    from quorate.recipes.rwlock import RWLock
-    from quorate.recipes.semaphore import Semaphore
-    from quorate.recipes.sticky import StickyLock
-    from quorate.services.services import Services
+    from quorate.mapping._sync.mapping import LiveMapping
+    from quorate.recipes._sync.barrier import Barrier
+    from quorate.recipes._sync.counter import Counter
+    from quorate.recipes._sync.double_barrier import DoubleBarrier
+    from quorate.recipes._sync.election import Election
+    from quorate.recipes._sync.group import Group
+    from quorate.recipes._sync.lock import Lock
+    from quorate.recipes._sync.multi_lock import MultiLock
+    from quorate.recipes._sync.queue import Queue
+    from quorate.recipes._sync.ring import LiveRing
+    from quorate.recipes._sync.rwlock import RWLock
+    from quorate.recipes._sync.semaphore import Semaphore
+    from quorate.recipes._sync.sticky import StickyLock
+    from quorate.services._sync.services import Services
 
 __all__ = ["Client", "Transaction"]
 
@@ -340,18 +340,18 @@ class Client:
         plain values. ``timeout`` limits the first read. Raises ConfigError if a value cannot be used.
         """
         with lazy_import():
-            from quorate.mapping.mapping import LiveMapping
+            from quorate.mapping._sync.mapping import LiveMapping
 
-        return LiveMapping.open(self, prefix, type, timeout)
+        return LiveMapping.open(self._core, self._runner, prefix, type, timeout)
 
     @property
     def services(self) -> Services:
         """Registration and discovery of services: see :class:`Services`."""
         if self._services is None:
             with lazy_import():
-                from quorate.services.services import Services
+                from quorate.services._sync.services import Services
 
-            self._services = Services(self)
+            self._services = Services(self._core, self._runner)
         return self._services
 
     # Recipes
@@ -381,7 +381,7 @@ class Client:
           ``on_lost`` is called.
         """
         with lazy_import():
-            from quorate.recipes.lock import Lock
+            from quorate.recipes._sync.lock import Lock
 
         return Lock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -404,7 +404,7 @@ class Client:
         The options are those of :meth:`lock`. ``timeout`` covers all of them.
         """
         with lazy_import():
-            from quorate.recipes.multi_lock import MultiLock
+            from quorate.recipes._sync.multi_lock import MultiLock
 
         return MultiLock(
             self._core, self._runner, names, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
@@ -414,7 +414,7 @@ class Client:
     def counter(self, name: Key) -> Counter:
         """Return an integer that many processes add to, each addition exactly once: see :class:`Counter`."""
         with lazy_import():
-            from quorate.recipes.counter import Counter
+            from quorate.recipes._sync.counter import Counter
 
         return Counter(self._core, self._runner, name)
 
@@ -425,14 +425,14 @@ class Client:
         limits the first read of the members.
         """
         with lazy_import():
-            from quorate.recipes.ring import LiveRing
+            from quorate.recipes._sync.ring import LiveRing
 
         return LiveRing.open(self._core, self._runner, name, vnodes, seed, timeout)
 
     def group(self, name: Key) -> Group:
         """Return a group of processes that exist as long as they are alive: see :class:`Group`."""
         with lazy_import():
-            from quorate.recipes.group import Group
+            from quorate.recipes._sync.group import Group
 
         return Group(self._core, self._runner, name)
 
@@ -442,21 +442,21 @@ class Client:
         If a consumer gives no sign of life for ``lease`` seconds, others get its items.
         """
         with lazy_import():
-            from quorate.recipes.queue import Queue
+            from quorate.recipes._sync.queue import Queue
 
         return Queue(self._core, self._runner, name, lease)
 
     def barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> Barrier:
         """Return a place where ``parties`` wait until all have arrived, any number of times: see :class:`Barrier`."""
         with lazy_import():
-            from quorate.recipes.barrier import Barrier
+            from quorate.recipes._sync.barrier import Barrier
 
         return Barrier(self._core, self._runner, name, parties, lease)
 
     def double_barrier(self, name: Key, parties: int, *, lease: float = 10.0) -> DoubleBarrier:
         """Return a barrier for ``parties`` that start and end together: see :class:`DoubleBarrier`."""
         with lazy_import():
-            from quorate.recipes.double_barrier import DoubleBarrier
+            from quorate.recipes._sync.double_barrier import DoubleBarrier
 
         return DoubleBarrier(self._core, self._runner, name, parties, lease)
 
@@ -477,7 +477,7 @@ class Client:
         - ``on_lost(reason)``: called when the lock is no longer held.
         """
         with lazy_import():
-            from quorate.recipes.rwlock import RWLock
+            from quorate.recipes._sync.rwlock import RWLock
 
         return RWLock(
             self._core,
@@ -503,7 +503,7 @@ class Client:
         :meth:`rwlock`.
         """
         with lazy_import():
-            from quorate.recipes.semaphore import Semaphore
+            from quorate.recipes._sync.semaphore import Semaphore
 
         return Semaphore(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
@@ -521,7 +521,7 @@ class Client:
     ) -> Election:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
         with lazy_import():
-            from quorate.recipes.election import Election
+            from quorate.recipes._sync.election import Election
 
         return Election(
             self._core,
@@ -547,7 +547,7 @@ class Client:
         The options are those of :meth:`rwlock`.
         """
         with lazy_import():
-            from quorate.recipes.sticky import StickyLock
+            from quorate.recipes._sync.sticky import StickyLock
 
         return StickyLock(
             self._core, self._runner, name, lease=lease, timeout=timeout, on_suspect=on_suspect, on_lost=on_lost

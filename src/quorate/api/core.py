@@ -1,7 +1,7 @@
 """What the methods of a client do, as flows: one definition for `Client` and its asyncio twin.
 
-Checks arguments, puts the namespace in front of keys and takes it off again, and makes typed errors of what the store
-refuses. Knows nothing of threads and event loops, nor of what carries a flow out.
+Checks arguments, adds the namespace to keys and removes it from results, and turns refusals of the store into typed
+errors. Knows nothing of threads and event loops.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = ["TIMEOUT", "Committed", "Core", "Found", "TransactionParts"]
 T = TypeVar("T")
 
 TIMEOUT: Final = 5.0
-"""Seconds that a call waits unless it is told otherwise."""
+"""Seconds that a call waits by default."""
 
 DELETE_KEYS: Final = 500
 """Keys of a large range that are deleted in one step."""
@@ -115,12 +115,12 @@ def _is_local(consistency: str) -> bool:
 
 
 def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
-    """(key, value) each, of a mapping or of pairs."""
+    """Iterate over the (key, value) pairs of a mapping or an iterable."""
     return iter(pairs.items() if isinstance(pairs, Mapping) else pairs)
 
 
 class Core:
-    """A backend and a namespace; each method gives a flow."""
+    """A backend and a namespace; most methods return a flow."""
 
     __slots__ = ("backend", "prefix", "releases", "timeout")
 
@@ -133,7 +133,7 @@ class Core:
         self.releases = releases or ReleaseQueue(timeout)
 
     def inside(self, prefix: Key) -> Core:
-        """The same inside a namespace."""
+        """Return a core for a namespace inside this one."""
         return Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ class Core:
             self.backend.close()
 
     def seconds(self, timeout: float | None) -> float:
-        """The time limit of a call: the one given, or the client's own."""
+        """Return the timeout of a call: the one given, or the client's own."""
         return self.timeout if timeout is None else seconds(timeout)
 
     def __repr__(self) -> str:
@@ -154,7 +154,7 @@ class Core:
     # Writing
 
     def put_command(self, key: Key, value: Value) -> bytes:
-        """The command of a plain put."""
+        """Return the command of a plain put."""
         return commands.put(key_of(key, self.prefix), value_of(value))
 
     def write(
@@ -164,7 +164,7 @@ class Core:
         if_fence: Fence | None = None,
         client_session: ClientSession | None = None,
     ) -> Flow[T]:
-        """An operation as a command of its own."""
+        """Apply one operation."""
         if not isinstance(operation, Operation):
             raise InvalidArgument(f"{operation!r} is no operation: make one as op.put(key, value)")
         head: dict[str, Any] = {}
@@ -186,7 +186,7 @@ class Core:
         if_fence: Fence | None,
         client_session: ClientSession | None,
     ) -> Flow[int]:
-        """Deletes piece by piece until nothing is left.
+        """Delete piece by piece until nothing is left.
 
         The first piece is as large as the cluster allows, because a range that fits into it is deleted as a whole. The
         others are small: all writes wait while a node applies one.
@@ -215,7 +215,7 @@ class Core:
         if_fence: Fence | None,
         client_session: ClientSession | None,
     ) -> Flow[list[int]]:
-        """Puts, one after the other, without waiting in between."""
+        """Send puts in order, without waiting between them."""
         fence = fence_of(if_fence, self.prefix)
         head: dict[str, Any] = {} if fence is None else {"fence": fence}
         if client_session is not None:
@@ -256,7 +256,7 @@ class Core:
         client_session: ClientSession | None,
         reserve: bool = False,
     ) -> Flow[Committed]:
-        """A transaction."""
+        """Commit a transaction."""
         prefix = self.prefix
         result = yield from self.transact(
             [each.encoded(prefix) for each in parts._when],
@@ -284,7 +284,7 @@ class Core:
         client_session: ClientSession | None = None,
         reserve: bool = False,
     ) -> Flow[Result]:
-        """A transaction whose parts are encoded already."""
+        """Commit a transaction whose parts are encoded already."""
         head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
         left = self.seconds(timeout)
         if reserve and self.backend.capabilities is QUORATE:
@@ -300,23 +300,23 @@ class Core:
     # Reading
 
     def nearby(self, consistency: str) -> Reader | None:
-        """What can be read without waiting for anything, so that no flow is needed: ``get`` is to be quick."""
+        """Return the copy in this process for a local read, if there is one. Reading it needs no flow."""
         return self.backend.copy() if consistency == "local" else None
 
     def read(self, reader: Reader, key: Key) -> KeyValue | None:
-        """A key as this reader has it."""
+        """Read a key from a local copy."""
         row = reader.get(key_of(key, self.prefix))
         return row.without(len(self.prefix)) if self.prefix and row is not None else row
 
     def get(self, key: Key, consistency: str, timeout: float | None) -> Flow[KeyValue | None]:
-        """A key, or None."""
+        """Return a key, or None."""
         row = yield from self.backend.get(key_of(key, self.prefix), _is_local(consistency), self.seconds(timeout))
         return row.without(len(self.prefix)) if self.prefix and row is not None else row
 
     def range(
         self, start: Key, end: Key, prefix: Key | None, limit: int, consistency: str, timeout: float | None
     ) -> Flow[Found]:
-        """Keys in order, in as many pieces as answers have to have."""
+        """Read keys in order, page by page."""
         local = _is_local(consistency)
         first, last = range_of(start, end, prefix, self.prefix)
         if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit < 1 << 32:
@@ -335,12 +335,12 @@ class Core:
             first = piece.rows[-1].key + b"\x00"
 
     def count(self, start: Key, end: Key, prefix: Key | None, consistency: str, timeout: float | None) -> Flow[int]:
-        """How many keys."""
+        """Count the keys of a range."""
         first, last = range_of(start, end, prefix, self.prefix)
         return (yield from self.backend.count(first, last, _is_local(consistency), self.seconds(timeout)))
 
     def ready(self, timeout: float | None) -> Flow[None]:
-        """Waits until the cluster answers and can decide."""
+        """Wait until the cluster answers and has a quorum."""
         deadline = time.monotonic() + self.seconds(timeout)
         while True:
             left = deadline - time.monotonic()
@@ -356,7 +356,7 @@ class Core:
     # Sessions
 
     def open_session(self, ttl: float, label: str, timeout: float | None) -> Flow[ClientSession]:
-        """A session of its own."""
+        """Open a separate session."""
         if not isinstance(label, str) or len(label.encode(errors="replace")) > LABEL_BYTES_MAX:
             raise InvalidArgument(f"a label is text of at most {LABEL_BYTES_MAX} bytes, not {label!r}")
         limit = seconds(ttl)
@@ -365,7 +365,7 @@ class Core:
         return self.backend.open_session(limit, label, self.seconds(timeout))
 
     def on_lost(self, client_session: ClientSession, callback: Callable[[], Any]) -> Callable[[], None]:
-        """Calls back once when a session is lost."""
+        """Call back once when a session is lost."""
         once = threading.Lock()
 
         def told(what: str) -> None:
@@ -380,25 +380,25 @@ class Core:
     # The cluster
 
     def status(self, timeout: float | None) -> Flow[dict[str, Any]]:
-        """Figures."""
+        """Return the status of the node that answers."""
         return self.backend.status(self.seconds(timeout))
 
     def limits(self, timeout: float | None) -> Flow[dict[str, int]]:
-        """The store's limits by name."""
+        """Return the store's limits by name."""
         return limits.read(self.backend, self.seconds(timeout))
 
     def set_limits(self, values: Mapping[str, int], timeout: float | None) -> Flow[None]:
-        """Sets limits, all or none."""
+        """Set limits, all or none."""
         return limits.write(self.backend, values, self.seconds(timeout))
 
     def members(self, timeout: float | None) -> list[Member]:
-        """Members. Blocks, as what follows does."""
+        """Return the members. Like the next two methods, this blocks."""
         return self.backend.members(self.seconds(timeout))
 
     def change(
         self, what: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
     ) -> None:
-        """A change of membership."""
+        """Change the membership."""
         _name_of_member(name)
         if what in ("add", "address", "replace"):
             parse_address(address)

@@ -7,14 +7,15 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
-from quorate.recipes.context import TaskRunner, ThreadRunner
+from quorate.recipes.context import TaskRunner
 
-__all__ = ["AsyncSession", "Session"]
+__all__ = ["AsyncSession"]
 
 
-class SessionView:
+class SessionProperties:
     """Properties of a session, the same for threads and for asyncio."""
 
     def __init__(self, core: Core, client_session: ClientSession) -> None:
@@ -55,7 +56,7 @@ class SessionView:
 
 
 @final
-class AsyncSession(SessionView):
+class AsyncSession(SessionProperties):
     """A session that owns keys and locks. They are released when it ends.
 
     It ends when it is closed, or ``ttl`` seconds after the last sign of life of this process. Native threads renew it,
@@ -91,41 +92,4 @@ class AsyncSession(SessionView):
         await self.close()
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Session(SessionView):
-    """A session that owns keys and locks. They are released when it ends.
-
-    It ends when it is closed, or ``ttl`` seconds after the last sign of life of this process. Native threads renew it,
-    also while Python is busy. A context manager, made by :meth:`Client.session`.
-    """
-
-    def __init__(self, core: Core, client_session: ClientSession, runner: ThreadRunner) -> None:
-        super().__init__(core, client_session)
-        self._runner = runner
-
-    def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
-        """Call ``callback`` once when the session is lost, or at once if it is lost already.
-
-        It runs in a thread of its own, or in the event loop with asyncio, where it may be a coroutine function. Closing
-        the session is not a loss. Returns a function that removes the callback.
-        """
-        self._runner.attach()
-        return self._core.on_lost(self._client_session, lambda: self._runner.notify(callback))
-
-    def close(self, *, timeout: float | None = None) -> None:
-        """End the session in the cluster, with its keys and locks, even if it was lost here.
-
-        A second call does nothing.
-        """
-        self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
-
-    def __enter__(self) -> Session:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+keep_thread_classes(__name__)

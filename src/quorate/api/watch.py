@@ -12,14 +12,15 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Key, key_of, prefix_end
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
-from quorate.recipes.context import TaskRunner, TaskWatchRunner, ThreadRunner, ThreadWatchRunner
+from quorate.recipes.context import TaskRunner, TaskWatchRunner
 from quorate.store.views import EventKind
 
-__all__ = ["AsyncWatch", "Event", "Watch", "WatchedHistory"]
+__all__ = ["AsyncWatch", "Event", "WatchedHistory"]
 
 LOOK_SECONDS: Final = 30.0
 """How long one query for further changes stays open."""
@@ -182,64 +183,4 @@ class AsyncWatch:
         return f"<Watch {self._history}{', closed' if self._runner.closed else ''}>"
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Watch:
-    """An iterator over the changes of a key, or of all keys with a prefix. It yields each change once and in order.
-
-    To continue later, in this process or another, call ``client.watch(key, revision=watch.revision)``. That raises
-    Compacted if the cluster no longer has these changes: read the keys again, and watch from the ``revision`` of that
-    read.
-
-    Only one thread at a time may iterate. :meth:`close` from any thread ends the iteration. Made by
-    :meth:`Client.watch`.
-    """
-
-    def __init__(
-        self, core: Core, runner: ThreadRunner, key: Key, prefix: bool, revision: int | None, timeout: float | None
-    ) -> None:
-        self._history = WatchedHistory(core, key, prefix, revision)
-        self._runner = ThreadWatchRunner(runner, self._history.begin(core.seconds(timeout)))
-
-    @property
-    def revision(self) -> int:
-        """The revision up to which all changes have been returned."""
-        return self._history.returned
-
-    def next(self, timeout: float = 5.0) -> Event | None:
-        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        limit = seconds(timeout)
-        self._runner.begun()
-        if not self._history.events:
-            self._runner.run(self._history.fetch(limit))
-        return self._history.take() if self._history.events and not self._runner.closed else None
-
-    def __iter__(self) -> Watch:
-        return self
-
-    def __next__(self) -> Event:
-        while not self._runner.closed:
-            if self._history.events:
-                return self._history.take()
-            event = self.next(LOOK_SECONDS)
-            if event is not None:
-                return event
-        raise StopIteration
-
-    def close(self) -> None:
-        """End the watch. An iteration ends. A second call does nothing."""
-        self._runner.close()
-
-    def __enter__(self) -> Watch:
-        self._runner.begun()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def __repr__(self) -> str:
-        return f"<Watch {self._history}{', closed' if self._runner.closed else ''}>"
+keep_thread_classes(__name__)

@@ -60,8 +60,10 @@ def _count_fork() -> None:
 os.register_at_fork(after_in_child=_count_fork)
 
 
-def run(flow: Flow[T]) -> T:
+def run(flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:
     """Run a flow in this thread, and return its result. Ctrl-C interrupts every wait.
+
+    ``take_step`` replaces the plain wait for each step. What it raises is raised in the flow.
 
     >>> def twice() -> Flow[int]:
     ...     yield Pause(0.0)
@@ -70,18 +72,18 @@ def run(flow: Flow[T]) -> T:
     2
     """
     try:
-        return _run(flow)
+        return _run(flow, take_step or _take_step)
     except QuorateError:
         rest_if_over()
         raise
 
 
-def _run(flow: Flow[T]) -> T:
+def _run(flow: Flow[T], take_step: Callable[[Step], Any]) -> T:
     try:
         step = next(flow)
         while True:
             try:
-                answer = _take_step(step)
+                answer = take_step(step)
             except BaseException as error:  # noqa: PERF203
                 step = flow.throw(error)
             else:

@@ -2,14 +2,17 @@
 
 ::
 
-    mapping.py    LiveMapping and its asyncio twin: what users hold
-    table.py      which values are in force, and which are held back because they cannot be used
-    shapes.py     values by type: plain values, or any type that msgspec supports
-    text.py       text as people save and type it
-    live.py       a value that others keep up to date, and iterating over its changes
-    follower.py   reads keys once and follows them by one watch
-    scripts.py    the same logic for threads and for asyncio
+    mapping.py    LiveMapping, the public class
+    table.py      the values in effect, and those that are held back because they are invalid
+    shapes.py     decodes values: plain ones, or any type that msgspec supports
+    models.py     converts pydantic models
+    notation.py   numbers, durations and dates as people write them
+    text.py       encodings, line ends and untyped values
+    live.py       a value that changes, and an iterator over its changes
+    follower.py   reads the keys with a prefix and follows their changes
+    spawner.py    runs a flow in a thread or task of its own
+    wakeup.py     an event that a flow can wait for
 
-Everything stands on the public client. :mod:`quorate.services` uses the last three as well. Importing this package
-loads none of them.
+Like a recipe, the logic is written once, as flows over a backend. :mod:`quorate.services` uses the last four files too.
+Importing this package loads none of them.
 """

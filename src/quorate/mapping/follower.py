@@ -1,7 +1,6 @@
-"""Follows the keys with a prefix: reads them once, and then every change by one watch, through elections and outages.
+"""Follows the keys with a prefix: reads them once, then long-polls for changes, through elections and outages.
 
-A follower reports whole revisions: what a transaction wrote together arrives together. It knows nothing of what the
-values mean.
+A follower reports whole revisions, so the writes of one transaction arrive together. It does not interpret values.
 """
 
 from __future__ import annotations
@@ -9,158 +8,176 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, final
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
-from quorate.errors import Compacted, QuorateError, Rejected
-from quorate.mapping.scripts import Runner, Script
+from quorate.client.flow import Flow, Pause
+from quorate.client.keys import range_of
+from quorate.engine.shutdown import is_over
+from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, QuorateError, Rejected
+from quorate.mapping.spawner import Spawner
+from quorate.recipes.context import RecipeContext
 from quorate.store.views import EventKind
 
-if TYPE_CHECKING:
-    from quorate.api.client import Client
-    from quorate.api.watch import Watch
+__all__ = ["Changes", "KeyChange", "PrefixFollower", "Subscriber", "read_prefix"]
 
-__all__ = ["Changes", "Follower", "Reader", "Row"]
-
-LOOK_SECONDS: Final = 30.0
-"""How long one question for further changes stays open."""
-CALM_SECONDS: Final = 0.05
-"""Between two reports while changes come quickly, so that a thousand writes do not cause a thousand reports."""
+LONG_POLL_SECONDS: Final = 30.0
+"""Long-poll timeout."""
+DEBOUNCE_SECONDS: Final = 0.05
+"""Minimum time between two reports, so that a thousand writes do not cause a thousand reports."""
+RECONNECT_SECONDS: Final = 0.05
+"""Pause before the next long poll while no node can answer."""
 RETRY_SECONDS: Final = 0.5
+"""Pause after any other error."""
 
 _log = logging.getLogger("quorate.services")
 
 
-class Row(NamedTuple):
-    """The value of a key, or None if it was deleted, and the revision that did it."""
+class KeyChange(NamedTuple):
+    """The new value of a key, or None if it was deleted, and the revision of the change."""
 
     value: bytes | None
     revision: int
 
 
-Changes: TypeAlias = Mapping[bytes, Row]
-"""What changed, by key without the prefix."""
+Changes: TypeAlias = Mapping[bytes, KeyChange]
+"""Changes by key, without the prefix."""
 
 
-class Reader(Protocol):
-    """What a follower keeps up to date."""
+class Subscriber(Protocol):
+    """The object that a follower keeps up to date."""
 
-    def changed(self, changes: Changes, revision: int) -> None:
-        """Take in changes, at first all keys. What the first call raises comes out of :meth:`Follower.begin`."""
+    def apply(self, changes: Changes, revision: int) -> None:
+        """Apply changes. The first call gets all keys, and its exception is raised by :meth:`PrefixFollower.start`."""
 
     def is_needed(self) -> bool:
-        """Whether to go on. Asked now and then."""
+        """Return whether to keep following. Called periodically."""
 
-    def forked(self) -> None:
-        """The follower goes on in a forked child."""
+    def on_fork(self) -> None:
+        """Called when the follower resumes in a forked child."""
 
-    def ended(self) -> None:
-        """The follower was closed, or its client was."""
+    def on_close(self) -> None:
+        """Called when the follower or its client is closed."""
+
+
+def read_prefix(
+    context: RecipeContext, prefix: bytes, timeout: float | None
+) -> Flow[tuple[dict[bytes, KeyChange], int]]:
+    """Return all keys with a prefix, and the revision at which the read began."""
+    start, end = range_of("", "", prefix, context.prefix)
+    prefix_length = len(start)
+    rows: dict[bytes, KeyChange] = {}
+    revision = 0
+    while True:
+        page = yield from context.backend.range(start, end, 0, False, context.seconds(timeout))
+        rows.update((row.key[prefix_length:], KeyChange(row.value, row.mod_revision)) for row in page.rows)
+        revision = revision or page.revision
+        if not page.more:
+            return rows, revision
+        start = page.rows[-1].key + b"\0"
 
 
 @final
-class Follower:
-    """Keeps a reader up to date."""
+class PrefixFollower:
+    """Keeps a subscriber up to date."""
 
-    def __init__(self, client: Any, prefix: bytes, runner: Runner, reader: Reader) -> None:
+    def __init__(self, context: RecipeContext, prefix: bytes, spawner: Spawner, subscriber: Subscriber) -> None:
         self.closed = False
-        self._client: Client = client
+        self._context = context
         self._prefix = prefix
-        self._runner = runner
-        self._reader = reader
+        self._spawner = spawner
+        self._subscriber = subscriber
         self._process = os.getpid()
         self._revision = 0
-        self._known: dict[bytes, int] = {}  # the revision of each key that the reader has
-        self._bell = runner.bell()
-        self._watch: Watch | None = None
-        self._job: Any = None
+        self._known: dict[bytes, int] = {}  # the revision of each key that the subscriber has
+        self._stop_job: Callable[[], None] | None = None
 
-    def begin(self, timeout: float | None) -> Script[None]:
-        """Read the keys, and follow them in the background from then on."""
+    def start(self, timeout: float | None) -> Flow[None]:
+        """Read the keys, then follow them in the background."""
         yield from self._read(timeout)
-        self._job = self._runner.start(self._follow, f"quorate follows {self._prefix!r}", after_fork=True)
+        self._stop_job = self._spawner.start(self._follow, f"quorate follows {self._prefix!r}", after_fork=True)
 
     def close(self) -> None:
-        """Stop. Returns at once, and may be called from any thread."""
+        """Stop following. Any thread may call this, and it does not wait."""
         if self.closed:
             return
         self.abandon()
-        self._bell.ring()
-        self._reader.ended()
+        self._subscriber.on_close()
 
     def abandon(self) -> None:
-        """Stop after the reader was collected. Takes no lock, because the garbage collector calls it."""
+        """Stop without telling the subscriber. Takes no lock, because the garbage collector calls it."""
         self.closed = True
-        if self._job is not None:
-            self._runner.stop(self._job, self._watch)
+        if self._stop_job is not None:
+            self._stop_job()
 
-    def _read(self, timeout: float | None = None) -> Script[None]:
-        rows = yield self._client.range(prefix=self._prefix, timeout=timeout)
-        skip = len(self._prefix)
-        now = {row.key[skip:]: row.mod_revision for row in rows}
-        changes = {key: Row(None, rows.revision) for key in self._known if key not in now}
-        for row in rows:
-            key = row.key[skip:]
-            if self._known.get(key) != row.mod_revision:
-                changes[key] = Row(row.value, row.mod_revision)
-        self._reader.changed(changes, rows.revision)
-        self._known = now
-        self._revision = rows.revision
+    def _read(self, timeout: float | None = None) -> Flow[None]:
+        rows, revision = yield from read_prefix(self._context, self._prefix, timeout)
+        changes = {key: KeyChange(None, revision) for key in self._known if key not in rows}
+        changes.update((key, row) for key, row in rows.items() if self._known.get(key) != row.revision)
+        self._report(changes, revision)
 
-    def _follow(self) -> Script[None]:
+    def _report(self, changes: Changes, revision: int) -> None:
+        self._subscriber.apply(changes, revision)
+        for key, change in changes.items():
+            if change.value is None:
+                self._known.pop(key, None)
+            else:
+                self._known[key] = change.revision
+        self._revision = revision
+
+    def _follow(self) -> Flow[None]:
         if self._process != os.getpid():
             self._process = os.getpid()
-            self._bell = self._runner.bell()  # a thread of the parent may have held its lock
-            self._reader.forked()
+            self._subscriber.on_fork()
         is_current, failures = True, 0
         while not self.closed:
             try:
                 if not is_current:
                     yield from self._read()
-                    is_current, failures = True, 0
-                yield from self._listen()
-            except Compacted:  # noqa: PERF203
-                is_current = False  # cut off for so long that the history is gone
+                    failures = 0
+                yield from self._poll()
             except Rejected:
-                self.close()  # as the client is
+                self.close()  # the client is closed
             except QuorateError as error:
-                is_current = False
+                if is_over():
+                    return
                 failures += 1
-                if failures == 1:
-                    continue  # the next question tells whether the client is closed
-                if failures == 2:
+                if failures == 2:  # the first error may only mean that the client is being closed
                     _log.warning("cannot follow the keys %r; trying again: %s", self._prefix, error)
-                yield self._bell.wait(RETRY_SECONDS)
+                if failures > 1:
+                    yield Pause(RETRY_SECONDS)
+            is_current = False
 
-    def _listen(self) -> Script[None]:
-        """Report changes until the follower is closed or idle."""
-        watch = self._watch = self._client.watch(self._prefix, prefix=True, revision=self._revision)
-        changes: dict[bytes, Row] = {}
-        is_whole = True  # no revision is known in part
+    def _poll(self) -> Flow[None]:
+        """Report changes until the follower is closed, or the cluster has compacted the history that it needs."""
+        start, end = range_of("", "", self._prefix, self._context.prefix)
+        after = self._revision
+        changes: dict[bytes, KeyChange] = {}
         report_at = 0.0
-        idle_at = time.monotonic() + LOOK_SECONDS
+        idle_check_at = time.monotonic() + LONG_POLL_SECONDS
         while not self.closed:
-            patience = max(report_at - time.monotonic(), 0.0) if changes and is_whole else LOOK_SECONDS
-            event = yield watch.next(patience)
-            if event is not None:
-                is_whole = event.last_of_revision
-                key = event.key[len(self._prefix) :]
-                # After a read that took several answers, the watch repeats what the later ones had.
-                if event.revision > self._known.get(key, 0):
-                    changes[key] = Row(event.value if event.kind is EventKind.PUT else None, event.revision)
             now = time.monotonic()
-            if changes and is_whole and now >= report_at:
-                revision = watch.revision
-                self._reader.changed(changes, revision)
-                for key, row in changes.items():
-                    if row.value is None:
-                        self._known.pop(key, None)
-                    else:
-                        self._known[key] = row.revision
-                self._revision = revision
+            if changes and now >= report_at:
+                self._report(changes, after)
                 changes = {}
-                report_at = now + CALM_SECONDS
-            if now >= idle_at:
-                if not self._reader.is_needed():
+                report_at = now + DEBOUNCE_SECONDS
+            if now >= idle_check_at:
+                if not self._subscriber.is_needed():
                     self.close()
-                idle_at = now + LOOK_SECONDS
+                    return
+                idle_check_at = now + LONG_POLL_SECONDS
+            timeout = report_at - now if changes else LONG_POLL_SECONDS
+            try:
+                page = yield from self._context.backend.events(start, end, after, False, timeout)
+            except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+                # Nothing is missed, because the next poll begins at the same revision.
+                yield Pause(min(RECONNECT_SECONDS, timeout))
+                continue
+            if page.compacted:
+                return
+            after = page.complete
+            for event in page.events:
+                key = event.name[len(start) :]
+                # After a read of several pages, the history repeats changes that the later pages already had.
+                if event.revision > self._known.get(key, 0):
+                    changes[key] = KeyChange(event.value if event.kind is EventKind.PUT else None, event.revision)

@@ -1,4 +1,4 @@
-"""A value that others keep up to date: read without waiting, and iterated over as it changes."""
+"""A value that is updated in the background, and an iterator over its changes."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, Generic, TypeVar, final
 
-from quorate.client.flow import seconds
-from quorate.mapping.scripts import Runner, Script
+from quorate._old_names import keep_thread_classes
+from quorate.client.flow import Flow, seconds
+from quorate.mapping.wakeup import Wakeup
+from quorate.recipes.context import TaskRunner
 
-__all__ = ["AsyncUpdates", "Live", "Updates"]
+__all__ = ["AsyncUpdates", "Live"]
 
 T = TypeVar("T")
 
-LOOK_SECONDS: Final = 3600.0
+WAIT_SECONDS: Final = 3600.0
 _NOTHING: Final[Any] = object()
 
 
@@ -33,18 +35,18 @@ class Live(Generic[T]):
         self.listeners: list[Callable[[T, T], object]] = []
 
     def publish(self, value: T, revision: int) -> None:
-        """Replace the value and tell the listeners, if it is another one."""
+        """Replace the value and notify the listeners, if it has changed."""
         old, self.revision = self.value, revision
-        if value != old or repr(value) != repr(old):  # 1 == True, and yet they are different settings
+        if value != old or repr(value) != repr(old):  # 1 == True, but they are different settings
             self.value = value
-            self._tell(old, value)
+            self._notify(old, value)
 
     def close(self) -> None:
-        """The value does not change any more. Iterations end."""
+        """Mark the value as final, which ends all iterations."""
         self.closed = True
-        self._tell(self.value, self.value)
+        self._notify(self.value, self.value)
 
-    def _tell(self, old: T, new: T) -> None:
+    def _notify(self, old: T, new: T) -> None:
         for listener in list(self.listeners):
             listener(old, new)
 
@@ -55,28 +57,26 @@ class Live(Generic[T]):
         """
         self.listeners.append(listener)
 
-        def end() -> None:
+        def remove() -> None:
             with contextlib.suppress(ValueError):
                 self.listeners.remove(listener)
 
-        return end
+        return remove
 
 
 class _Updates(Generic[T]):
-    """What both iterators do."""
+    """The logic of the iterators for threads and for asyncio."""
 
-    def __init__(self, live: Live[T], runner: Runner, owner: object = None) -> None:
+    def __init__(self, live: Live[T], owner: object) -> None:
         self._live = live
-        self._runner = runner
-        self._owner = owner  # the follower, which updates the value as long as this object exists
-        self._bell = runner.bell()
+        self._owner = owner  # keeps the mapping alive, and so its updates
         self._last: T = _NOTHING
         self._closed = False
-        bell = self._bell  # and not self, so that an iterator that is dropped is forgotten
-        self._end = live.listen(lambda old, new: bell.ring())
-        weakref.finalize(self, self._end).atexit = False
+        wakeup = self._wakeup = Wakeup()  # the listener must not refer to self, or the iterator is never collected
+        self._stop_listening = live.listen(lambda old, new: wakeup.set())
+        weakref.finalize(self, self._stop_listening).atexit = False
 
-    def _next(self, timeout: float) -> Script[T | None]:
+    def _next(self, timeout: float) -> Flow[T | None]:
         deadline = time.monotonic() + timeout
         while not self._closed:
             value = self._live.value
@@ -86,7 +86,7 @@ class _Updates(Generic[T]):
             left = deadline - time.monotonic()
             if left <= 0 or self._live.closed:
                 break
-            yield self._bell.wait(left)
+            yield from self._wakeup.wait(left)
         return None
 
     @property
@@ -95,8 +95,8 @@ class _Updates(Generic[T]):
 
     def _close(self) -> None:
         self._closed = True
-        self._end()
-        self._bell.ring()
+        self._stop_listening()
+        self._wakeup.set()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}{', closed' if self._is_over else ''}>"
@@ -110,10 +110,13 @@ class AsyncUpdates(_Updates[T]):
     iterate, and :meth:`close` from any task ends it.
     """
 
+    def __init__(self, live: Live[T], runner: TaskRunner, owner: object = None) -> None:
+        super().__init__(live, owner)
+        self._runner = runner
+
     async def next(self, timeout: float = 5.0) -> T | None:
         """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
-        found: T | None = await self._runner.run(self._next(seconds(timeout)))
-        return found
+        return await self._runner.run(self._next(seconds(timeout)))
 
     async def close(self) -> None:
         """End the iteration. A second call does nothing."""
@@ -124,7 +127,7 @@ class AsyncUpdates(_Updates[T]):
 
     async def __anext__(self) -> T:
         while not self._is_over:
-            value = await self.next(LOOK_SECONDS)
+            value = await self.next(WAIT_SECONDS)
             if value is not None:
                 return value
         raise StopAsyncIteration
@@ -138,40 +141,4 @@ class AsyncUpdates(_Updates[T]):
         await self.close()
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Updates(_Updates[T]):
-    """An iterator over a value that changes: the current value, and then each new one.
-
-    If the value changes several times between two calls, only the latest is returned. Only one thread at a time may
-    iterate, and :meth:`close` from any thread ends it.
-    """
-
-    def next(self, timeout: float = 5.0) -> T | None:
-        """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
-        found: T | None = self._runner.run(self._next(seconds(timeout)))
-        return found
-
-    def close(self) -> None:
-        """End the iteration. A second call does nothing."""
-        self._close()
-
-    def __iter__(self) -> Updates[T]:
-        return self
-
-    def __next__(self) -> T:
-        while not self._is_over:
-            value = self.next(LOOK_SECONDS)
-            if value is not None:
-                return value
-        raise StopIteration
-
-    def __enter__(self) -> Updates[T]:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+keep_thread_classes(__name__)

@@ -1,4 +1,4 @@
-"""``client.mapping(prefix)``: settings as users hold them, in threads and in asyncio."""
+"""``client.mapping(prefix)``: the public class for live settings."""
 
 from __future__ import annotations
 
@@ -6,21 +6,19 @@ import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, final
+from typing import Any, Generic, TypeVar, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.mapping.follower import Changes, Follower
-from quorate.mapping.live import AsyncUpdates, Live, Updates
-from quorate.mapping.scripts import Runner, Script, TaskScripts, ThreadScripts
+from quorate.mapping.follower import Changes, PrefixFollower
+from quorate.mapping.live import AsyncUpdates, Live
 from quorate.mapping.shapes import shape_of
-from quorate.mapping.table import Table
+from quorate.mapping.spawner import Spawner, TaskSpawner
+from quorate.mapping.table import SettingsTable
+from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 
-if TYPE_CHECKING:
-    from quorate.api.aio_client import Client as AsyncClient
-    from quorate.api.client import Client
-
-__all__ = ["AsyncLiveMapping", "LiveMapping"]
+__all__ = ["AsyncLiveMapping"]
 
 T = TypeVar("T")
 
@@ -28,7 +26,7 @@ _log = logging.getLogger("quorate.mapping")
 
 
 def prefix_of(prefix: Key) -> str:
-    """The prefix of the keys below a name.
+    """Return the prefix of the keys below a name.
 
     >>> prefix_of("config"), prefix_of("config/"), prefix_of("config."), prefix_of("")
     ('config/', 'config/', 'config.', '')
@@ -36,75 +34,73 @@ def prefix_of(prefix: Key) -> str:
     if isinstance(prefix, bytes):
         prefix = prefix.decode(errors="surrogateescape")
     if not isinstance(prefix, str):
-        raise InvalidArgument(f'invalid prefix {prefix!r}: expected the beginning of keys, as "config/"')
+        raise InvalidArgument(f'invalid prefix {prefix!r}: expected the beginning of keys, such as "config/"')
     return f"{prefix}/" if prefix[-1:].isalnum() else prefix
 
 
 class _Settings(Generic[T]):
-    """Keeps the value of a mapping as the cluster has it."""
+    """Keeps the value of a mapping in sync with the cluster. A :class:`~quorate.mapping.follower.Subscriber`."""
 
-    def __init__(self, client: Any, prefix: Key, type: Any, runner: Runner) -> None:
+    def __init__(self, context: RecipeContext, prefix: Key, type: Any, spawner: Spawner) -> None:
         self.prefix = prefix_of(prefix)
-        self.runner = runner
-        self.live: Live[T] = Live(None)  # type: ignore[arg-type]  # begin() puts the first value
-        self.show: Callable[[T], None] = lambda value: None
+        self.live: Live[T] = Live(None)  # type: ignore[arg-type]  # the first read sets the value
+        self.set_value: Callable[[T], None] = lambda value: None
         self.errors: dict[str, ConfigError] = {}
-        self._table: Table[T] = Table(self.prefix, shape_of(type))
-        self.follower = Follower(client, self.prefix.encode(errors="surrogateescape"), runner, self)
+        self._table: SettingsTable[T] = SettingsTable(self.prefix, shape_of(type))
+        self.follower = PrefixFollower(context, self.prefix.encode(errors="surrogateescape"), spawner, self)
 
-    def begin(self, timeout: float | None) -> Script[None]:
-        """Read the settings. Raises ConfigError that names each value that cannot be used."""
-        yield from self.follower.begin(timeout)
-
-    def changed(self, changes: Changes, revision: int) -> None:
+    def apply(self, changes: Changes, revision: int) -> None:
         table = self._table
-        table.take(changes)
+        table.apply(changes)
         before, self.errors = self.errors, table.errors
         for key, error in table.errors.items():
             if str(before.get(key)) != str(error):
                 _log.warning("%s; the last good value stays in force", error)
-        self.show(table.value)  # before the callbacks, so that they see the new value
+        self.set_value(table.value)  # before the callbacks, so that they see the new value
         self.live.publish(table.value, revision)
 
     def is_needed(self) -> bool:
         return True  # until it is closed
 
-    def forked(self) -> None:
-        """Nothing is lost by a fork."""
+    def on_fork(self) -> None:
+        """The settings need no repair after a fork."""
 
-    def ended(self) -> None:
+    def on_close(self) -> None:
         self.live.close()
 
 
 class LiveMappingView(Mapping[str, Any], Generic[T]):
-    """What a mapping tells, the same in threads and in asyncio."""
+    """The properties of a mapping, the same for threads and for asyncio."""
 
     __slots__ = {  # noqa: RUF023
         "value": """The current settings as one object of the mapping's type.
 
-        A change replaces the whole object, so keep it in a variable while several settings have to fit together.
+        A change replaces the whole object, so keep it in a variable to read several settings consistently.
         """,
         "_live": "",
+        "_runner": "",
         "_settings": "",
         "__weakref__": "",
     }
-    value: T  # a slot and no property, because programs read it for every request
+    value: T  # a slot, not a property, because programs read it for every request
     _live: Live[T]
+    _runner: Notifier
     _settings: _Settings[T]
 
-    def __init__(self, settings: _Settings[T]) -> None:
-        put = object.__setattr__
-        put(self, "_settings", settings)
-        put(self, "_live", settings.live)
-        mine = weakref.ref(self)
+    def __init__(self, settings: _Settings[T], runner: Notifier) -> None:
+        set_slot = object.__setattr__
+        set_slot(self, "_settings", settings)
+        set_slot(self, "_runner", runner)
+        set_slot(self, "_live", settings.live)
+        reference = weakref.ref(self)
 
-        def show(value: T) -> None:
-            view = mine()
+        def set_value(value: T) -> None:
+            view = reference()
             if view is not None:
-                put(view, "value", value)
+                set_slot(view, "value", value)
 
-        settings.show = show
-        show(settings.live.value)
+        settings.set_value = set_value
+        set_value(settings.live.value)
         weakref.finalize(self, settings.follower.abandon).atexit = False
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -117,7 +113,7 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
 
     @property
     def errors(self) -> dict[str, ConfigError]:
-        """What is wrong with values that are not in force, by key. Empty if all is well."""
+        """The error of each invalid value, by key. Empty if all values are in effect."""
         return dict(self._settings.errors)
 
     def on_change(self, callback: Callable[[T, T], Any]) -> Callable[[], None]:
@@ -127,8 +123,8 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
         """
         if not callable(callback):
             raise InvalidArgument(f"invalid callback {callback!r}: expected a function of the old and the new settings")
-        tell = self._settings.runner.teller(callback)
-        return self._live.listen(lambda old, new: None if old is new else tell(old, new))
+        notify = self._runner.in_order()
+        return self._live.listen(lambda old, new: None if old is new else notify(callback, old, new))
 
     def __getitem__(self, key: str) -> Any:
         return self.value[key]  # type: ignore[index]  # a struct has attributes instead
@@ -140,23 +136,23 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
         return len(self.value)  # type: ignore[arg-type]
 
     def __bool__(self) -> bool:
-        return True  # also an empty one
+        return True  # even if it is empty
 
     __eq__ = object.__eq__
     __hash__ = object.__hash__
 
     def __repr__(self) -> str:
         state = "closed" if self._live.closed else f"revision {self._live.revision}"
-        wrong = f", {len(self._settings.errors)} errors" if self._settings.errors else ""
-        return f"<{type(self).__name__} {self._settings.prefix!r}, {state}{wrong}>"
+        errors = f", {len(self._settings.errors)} errors" if self._settings.errors else ""
+        return f"<{type(self).__name__} {self._settings.prefix!r}, {state}{errors}>"
 
 
 @final
 class AsyncLiveMapping(LiveMappingView[T]):
     """Settings that follow the cluster. A context manager, made by :meth:`Client.mapping`.
 
-    ``value`` has the current settings without a request. A mapping without a type is also a dictionary that cannot be
-    changed. While the cluster cannot be reached, the last settings stay.
+    ``value`` has the current settings without a request. A mapping without a type is also a read-only
+    dictionary. While the cluster cannot be reached, it keeps the last settings.
 
     >>> import quorate.aio
     >>> async with quorate.aio.local() as client:
@@ -167,18 +163,20 @@ class AsyncLiveMapping(LiveMappingView[T]):
     """
 
     __slots__ = ()
+    _runner: TaskRunner
 
     @classmethod
-    async def open(cls, client: AsyncClient, prefix: Key, type: Any, timeout: float | None) -> AsyncLiveMapping[Any]:
-        """Read the settings, and follow them."""
-        runner = TaskScripts()
-        settings: _Settings[Any] = _Settings(client, prefix, type, runner)
-        await runner.run(settings.begin(timeout))
-        return AsyncLiveMapping(settings)
+    async def open(
+        cls, context: RecipeContext, runner: TaskRunner, prefix: Key, type: Any, timeout: float | None
+    ) -> AsyncLiveMapping[Any]:
+        """Read the settings, and follow them. Raises ConfigError that names each invalid value."""
+        settings: _Settings[Any] = _Settings(context, prefix, type, TaskSpawner(runner))
+        await runner.run(settings.follower.start(timeout))
+        return AsyncLiveMapping(settings, runner)
 
     def watch(self) -> AsyncUpdates[T]:
-        """Return an iterator over the current settings and each later state of them."""
-        return AsyncUpdates(self._live, self._settings.runner, self)
+        """Return an iterator over the current settings and each later version."""
+        return AsyncUpdates(self._live, self._runner, self)
 
     async def close(self) -> None:
         """Stop following the cluster. The last settings stay usable. A second call does nothing."""
@@ -193,46 +191,4 @@ class AsyncLiveMapping(LiveMappingView[T]):
         await self.close()
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class LiveMapping(LiveMappingView[T]):
-    """Settings that follow the cluster. A context manager, made by :meth:`Client.mapping`.
-
-    ``value`` has the current settings without a request. A mapping without a type is also a dictionary that cannot be
-    changed. While the cluster cannot be reached, the last settings stay.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     revisions = client.put_many({"config/rate": b"100", "config/debug": b"true"})
-    ...     with client.mapping("config/") as settings:
-    ...         settings["rate"], settings.value
-    (100, {'debug': True, 'rate': 100})
-    """
-
-    __slots__ = ()
-
-    @classmethod
-    def open(cls, client: Client, prefix: Key, type: Any, timeout: float | None) -> LiveMapping[Any]:
-        """Read the settings, and follow them."""
-        runner = ThreadScripts()
-        settings: _Settings[Any] = _Settings(client, prefix, type, runner)
-        runner.run(settings.begin(timeout))
-        return LiveMapping(settings)
-
-    def watch(self) -> Updates[T]:
-        """Return an iterator over the current settings and each later state of them."""
-        return Updates(self._live, self._settings.runner, self)
-
-    def close(self) -> None:
-        """Stop following the cluster. The last settings stay usable. A second call does nothing."""
-        self._settings.follower.close()
-
-    def __enter__(self) -> LiveMapping[T]:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+keep_thread_classes(__name__)

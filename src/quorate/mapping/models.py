@@ -1,4 +1,4 @@
-"""pydantic 2 models as plain values and back, for settings and for the codec of an app.
+"""Converts pydantic 2 models to plain values and back, for settings and for the codec of an app.
 
 pydantic is optional, so it is imported only for a class that needs it. A model becomes a dict by the names of its
 fields, like a dataclass: aliases belong to the program's own API, and may change without a migration.
@@ -52,7 +52,7 @@ def dump(value: Any) -> Any:
 
 
 def _complete(value: Any, dumped: Any) -> Any:
-    """Walk a value beside its dump. pydantic dumps for display, so it hides some of what has to be stored."""
+    """Add what pydantic left out of a dump: it dumps for display, and hides data that has to be stored."""
     if type(dumped) in _SCALARS:
         return dumped
     if is_model(type(dumped)):
@@ -136,7 +136,7 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
             f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}" for problem in error.errors()[:5]
         ]
         raise ValueError("; ".join(problems)) from None
-    except Exception as error:  # pydantic passes on most of what a validator raises
+    except Exception as error:  # pydantic lets most exceptions of a validator through
         raise ValueError(f"a validator raised {type(error).__name__}: {error}") from error
 
 

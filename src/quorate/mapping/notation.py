@@ -1,4 +1,4 @@
-"""Numbers, times and paths as people write them, turned into the notation that msgspec reads.
+"""Rewrites numbers, times and paths from everyday notation into the one that msgspec reads.
 
 A value is rewritten only if it has one meaning for its type. Otherwise the error shows what to write. This file does
 not import msgspec, which still checks every value.
@@ -129,7 +129,7 @@ def construct(kind: Any, value: Any) -> Any:
 
 
 def advice(text: str, kind: Any) -> str | None:
-    """Return what to write in place of a text that is not a value of this type, or None."""
+    """Return advice on how to write a value of this type instead of ``text``, or None."""
     if kind in (int, float, Decimal) and (numbers := number_advice(text, is_integer=kind is int)):
         return f"write {numbers}"
     if typing.get_origin(kind) is Literal:

@@ -1,7 +1,7 @@
-"""What the keys of a mapping become: a dictionary of plain values, a type that msgspec knows, or a pydantic model.
+"""Decodes the keys of a mapping into a plain dictionary, a type that msgspec supports, or a pydantic model.
 
-A shape decodes each value by itself, so that an error names its key, and then builds the whole from values. A key
-``db/port`` is the field ``port`` of the field ``db``. Knows nothing of where the values come from.
+A shape decodes each value separately, so that an error names its key, and then builds the settings object. The key
+``db/port`` is the field ``port`` of the field ``db``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quorate.mapping.text import AMBIGUOUS, plain, text_of
 __all__ = ["Plain", "Shape", "shape_of"]
 
 _UNKNOWN: Final = object()
-"""The type of a key that the shape has no place for."""
+"""The type of a key that matches no field."""
 _FORMS: Final = {
     "array": '; write JSON, as ["a", "b"]',
     "object": '; write JSON, as {"a": 1}',
@@ -39,7 +39,7 @@ class Shape(Protocol):
         """Decode one value. Raises ConfigError that names the key and the cause."""
 
     def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
-        """Make the whole of decoded values. Raises ConfigError."""
+        """Build the settings object from decoded values. Raises ConfigError."""
 
 
 class Plain:
@@ -50,7 +50,7 @@ class Plain:
         try:
             return plain(text)
         except ValueError as error:
-            raise _refused(prefix + key, text, str(error)) from None
+            raise _invalid_setting(prefix + key, text, str(error)) from None
 
     def build(self, prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
         return dict(values)
@@ -78,38 +78,38 @@ def shape_of(type: Any) -> Shape:
 
 
 class _Typed:
-    """An object of one type, by msgspec."""
+    """An object of one type, converted by msgspec."""
 
     def __init__(self, type: Any, msgspec: Any, from_plain: Callable[[Any, Any], Any] | None) -> None:
         self._from_plain = from_plain
         self._type = type
         self._msgspec = msgspec
-        self._places: dict[str, tuple[tuple[str, ...], Any]] = {}
+        self._field_cache: dict[str, tuple[tuple[str, ...], Any]] = {}
 
-    def _place(self, key: str) -> tuple[tuple[str, ...], Any]:
-        if key not in self._places:
-            self._places[key] = _place(self._type, key) or ((key,), _UNKNOWN)
-        return self._places[key]
+    def _field_of(self, key: str) -> tuple[tuple[str, ...], Any]:
+        if key not in self._field_cache:
+            self._field_cache[key] = _field_of(self._type, key) or ((key,), _UNKNOWN)
+        return self._field_cache[key]
 
     def decode(self, prefix: str, key: str, value: bytes) -> Any:
-        _, wanted = self._place(key)
-        if wanted is _UNKNOWN:
+        _, field_type = self._field_of(key)
+        if field_type is _UNKNOWN:
             return None
         text = text_of(value, prefix + key)
         try:
-            return self._convert_field(text, wanted) if self._is_in_model(key) else self._convert(text, wanted)
+            return self._convert_field(text, field_type) if self._is_in_model(key) else self._convert(text, field_type)
         except (ValueError, OverflowError, RecursionError) as error:
-            raise _refused(prefix + key, text, _advice(text, wanted, str(error))) from None
+            raise _invalid_setting(prefix + key, text, _advice(text, field_type, str(error))) from None
 
     def _is_in_model(self, key: str) -> bool:
-        path = self._place(key)[0]
-        parents = [self._type, *(self._place("/".join(path[:depth]))[1] for depth in range(1, len(path)))]
+        path = self._field_of(key)[0]
+        parents = [self._type, *(self._field_of("/".join(path[:depth]))[1] for depth in range(1, len(path)))]
         return any(models.is_model(_bare(parent)) for parent in parents)
 
-    def _convert_field(self, text: str, wanted: Any) -> Any:
+    def _convert_field(self, text: str, field_type: Any) -> Any:
         """Convert the field of a model as far as possible. Its validators may accept more than its annotation."""
         with contextlib.suppress(ValueError, TypeError):
-            return self._convert(text, wanted)
+            return self._convert(text, field_type)
         with contextlib.suppress(ValueError):
             return self._msgspec.json.decode(text) if text[:1] in ("[", "{") else text
         return text
@@ -119,46 +119,46 @@ class _Typed:
             return models.validate(kind, value, by_alias=True)
         return construct(kind, value if self._from_plain is None else self._from_plain(kind, value))
 
-    def _convert(self, text: str, wanted: Any) -> Any:
+    def _convert(self, text: str, field_type: Any) -> Any:
         convert = functools.partial(self._msgspec.convert, dec_hook=self._construct)
-        if wanted is Any:
+        if field_type is Any:
             return plain(text)
-        kinds = _kinds(wanted)
+        kinds = _kinds(field_type)
         if text == "null" and types.NoneType in kinds:
             return None
         if text[:1] in ('"', "[", "{"):
             try:
-                return convert(_rewritten_json(self._msgspec.json.decode(text), wanted), wanted, strict=False)
+                return convert(_rewritten_json(self._msgspec.json.decode(text), field_type), field_type, strict=False)
             except ValueError:
                 with contextlib.suppress(ValueError):
-                    return convert(text, wanted)  # text that only begins like JSON
+                    return convert(text, field_type)  # text that only begins like JSON
                 raise
         try:
-            return convert(rewritten(text, kinds), wanted, strict=False)
+            return convert(rewritten(text, kinds), field_type, strict=False)
         except ValueError:
             if text.lower() not in AMBIGUOUS:
                 raise
             with contextlib.suppress(ValueError):
-                return convert(AMBIGUOUS[text.lower()], wanted, strict=False)
+                return convert(AMBIGUOUS[text.lower()], field_type, strict=False)
             raise
 
     def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
         tree: dict[str, Any] = {}
         for key in sorted(values):
-            (*parents, name), wanted = self._place(key)
-            if wanted is _UNKNOWN and models.is_model(self._type):
+            (*parents, name), field_type = self._field_of(key)
+            if field_type is _UNKNOWN and models.is_model(self._type):
                 continue
-            at = tree
+            branch = tree
             for depth, parent in enumerate(parents, 1):
-                at = at.setdefault(parent, {})
-                if not isinstance(at, dict):
-                    whole = prefix + "/".join(parents[:depth])
-                    raise ConfigError(f"{whole} and {prefix}{key} are both set; delete one of them")
-            at[name] = values[key]
+                branch = branch.setdefault(parent, {})
+                if not isinstance(branch, dict):
+                    parent_key = prefix + "/".join(parents[:depth])
+                    raise ConfigError(f"{parent_key} and {prefix}{key} are both set; delete one of them")
+            branch[name] = values[key]
         try:
             return self._msgspec.convert(tree, self._type, strict=False, dec_hook=self._construct)
         except ValueError as error:
-            raise ConfigError(_located(prefix, str(error))) from None
+            raise ConfigError(_with_keys(prefix, str(error))) from None
 
 
 def _kinds(type: Any) -> list[Any]:
@@ -171,13 +171,13 @@ def _kinds(type: Any) -> list[Any]:
 
 
 def _bare(type: Any) -> Any:
-    """A type without Annotated and without "or None"."""
+    """Return a type without Annotated and without "or None"."""
     others = [kind for kind in _kinds(type) if kind is not types.NoneType]
     return others[0] if len(others) == 1 else type
 
 
 def _rewritten_json(value: Any, type: Any) -> Any:
-    """Apply the notation of single values to those inside of decoded JSON."""
+    """Apply the notation of single values to those inside decoded JSON."""
     bare = _bare(type)
     inner = [argument for argument in typing.get_args(bare) if argument is not ...]
     if isinstance(value, str) or (bare is datetime and isinstance(value, int)):
@@ -194,7 +194,7 @@ def _rewritten_json(value: Any, type: Any) -> Any:
 
 
 def _fields(type: Any) -> dict[str, Any] | None:
-    """The fields of a class by the names that they have outside Python; None if it has none."""
+    """Return the fields of a class by their serialized names, or None if it has no fields."""
     if hasattr(type, "__struct_fields__"):
         import msgspec
 
@@ -211,8 +211,8 @@ def _fields(type: Any) -> dict[str, Any] | None:
     return None
 
 
-def _place(type: Any, key: str) -> tuple[tuple[str, ...], Any] | None:
-    """Where a key belongs in an object of this type, and the type of its value. None: it has no place there."""
+def _field_of(type: Any, key: str) -> tuple[tuple[str, ...], Any] | None:
+    """Return the path of a key's field in this type, and the field's type. Return None if no field matches."""
     type = _bare(type)
     name, slash, rest = key.partition("/")
     if (fields := _fields(type)) is not None:
@@ -227,39 +227,39 @@ def _place(type: Any, key: str) -> tuple[tuple[str, ...], Any] | None:
         return None
     if not slash:
         return (name,), inner
-    below = _place(inner, rest)
+    below = _field_of(inner, rest)
     return None if below is None else ((name, *below[0]), below[1])
 
 
-def _refused(key: str, text: str, cause: str) -> ConfigError:
+def _invalid_setting(key: str, text: str, cause: str) -> ConfigError:
     shown = text if len(text) <= 60 else f"{text[:57]}..."
     return ConfigError(f"the setting {key} is {shown!r}: {cause}")
 
 
 def _advice(text: str, type: Any, message: str) -> str:
-    """What to do about an error of msgspec."""
+    """Rewrite an error of msgspec so that it says what to write."""
     if match := re.search(r"Expected `(.+?)`, got `str`( - at .*)?$", message):
-        wanted = match[1].replace(" | null", "")
-        message = f"expected {wanted}{_FORMS.get(wanted, '')}"
+        field_type = match[1].replace(" | null", "")
+        message = f"expected {field_type}{_FORMS.get(field_type, '')}"
     elif re.match(r"Expected `[^`]+` ", message):
-        return _lowered(message)  # a constraint such as >= 1; the notation is right
+        return _uncapitalized(message)  # a constraint such as >= 1; the notation is right
     form = advice(text, _bare(type))
     if form is None:
-        return _lowered(message)
-    return f"{_lowered(message)}; {form}{', or null' if types.NoneType in _kinds(type) else ''}"
+        return _uncapitalized(message)
+    return f"{_uncapitalized(message)}; {form}{', or null' if types.NoneType in _kinds(type) else ''}"
 
 
-def _located(prefix: str, message: str) -> str:
-    """An error of msgspec about the whole, in terms of keys."""
-    what, _, path = message.partition(" - at `$")
+def _with_keys(prefix: str, message: str) -> str:
+    """Rewrite an error of msgspec about the settings object so that it names keys."""
+    problem, _, path = message.partition(" - at `$")
     inside = path.rstrip("`").strip(".").replace(".", "/")
     inside = f"{inside}/" if inside else ""
-    if missing := re.fullmatch(r"Object missing required field `(.+)`", what):
+    if missing := re.fullmatch(r"Object missing required field `(.+)`", problem):
         key = f"{prefix}{inside}{missing[1]}"
         return f"the setting {key} is missing; set it with `quorate put {key} VALUE`"
-    return f"the settings {prefix}{inside} cannot be used: {_lowered(what)}"
+    return f"the settings {prefix}{inside} cannot be used: {_uncapitalized(problem)}"
 
 
-def _lowered(sentence: str) -> str:
-    """A sentence as the part of another one; "JSON" stays."""
+def _uncapitalized(sentence: str) -> str:
+    """Lowercase the first letter, unless it begins an acronym such as "JSON"."""
     return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]

@@ -1,4 +1,4 @@
-"""Text as people save and type it: byte order marks, UTF-16, Windows line ends, plain values."""
+"""Decodes text from editors and shells: byte order marks, UTF-16, Windows line ends, and untyped values."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ THOUSANDS: Final = re.compile(r"[+-]?[1-9]\d{0,2}([,.'\s])\d{3}(?:\1\d{3})*")
 
 
 def decoded(data: bytes, source: str) -> str:
-    """The text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises ConfigError that names ``source``.
+    """Decode UTF-8, or UTF-16 with a byte order mark. Raises ConfigError that names ``source``.
 
     >>> decoded("a = 1".encode("utf-16"), "x.toml")
     'a = 1'
@@ -39,7 +39,7 @@ def decoded(data: bytes, source: str) -> str:
 
 
 def text_of(value: bytes, key: str) -> str:
-    """The text of a setting, without the spaces and line ends around it.
+    """Return the text of a setting, without surrounding whitespace.
 
     >>> text_of(b"\\xef\\xbb\\xbf42\\r\\n", "config/rate")
     '42'
@@ -48,7 +48,7 @@ def text_of(value: bytes, key: str) -> str:
 
 
 def number_advice(text: str, *, is_integer: bool = False) -> str:
-    """Return each way to write what a number with separators may mean; empty for other text.
+    """Return the unambiguous spellings of a number with separators, or an empty string for other text.
 
     >>> number_advice("1,500")
     '1500 without a separator, or 1.5 with a point'
@@ -63,8 +63,7 @@ def number_advice(text: str, *, is_integer: bool = False) -> str:
 
 
 def plain(text: str) -> Any:
-    """A value without a type: JSON if it is JSON, otherwise the text itself. Raises ValueError for what people mean
-    differently.
+    """Parse an untyped value as JSON, or else return the text. Raises ValueError if the text is ambiguous.
 
     >>> plain("1.5"), plain("True"), plain("eu-west"), plain('"no"'), plain("[80, 443]")
     (1.5, True, 'eu-west', 'no', [80, 443])

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
-from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.rendezvous import Rendezvous
 
-__all__ = ["AsyncBarrier", "Barrier"]
+__all__ = ["AsyncBarrier"]
 
 
 @final
@@ -57,48 +58,4 @@ class AsyncBarrier:
         return f"<Barrier {self._rendezvous}>"
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Barrier:
-    """A place where ``parties`` wait until all have arrived, any number of times. Made by :meth:`Client.barrier`.
-
-    A party whose process fails no longer counts, and another one has to come. Tasks that share this object are parties
-    of their own.
-
-    * CONNECTED: when ``wait`` returns, all parties were there at the same moment.
-    * SUSPENDED: the party keeps waiting, but the others may have continued already.
-    * LOST: ``wait`` raises SessionLost. The others may have continued with this party.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     client.barrier("start", 1).wait()
-    0
-    """
-
-    __slots__ = ("_rendezvous", "_runner")
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, parties: int, lease: float) -> None:
-        self._rendezvous = Rendezvous(context, "barrier", name, parties, lease, stay=False)
-        self._runner = runner
-
-    @property
-    def parties(self) -> int:
-        """How many parties must arrive."""
-        return self._rendezvous.parties
-
-    def wait(self, timeout: float | None = None) -> int:
-        """Wait until all parties have arrived. Return the place of this one, a different number from 0 for each.
-
-        Raises NotHappened if they do not arrive within ``timeout`` seconds; this party has then left. Raises Rejected
-        if the name has another use or another number of parties.
-        """
-        return self._runner.run(self._rendezvous.arrive(timeout)).place
-
-    def waiting(self, *, timeout: float | None = None) -> int:
-        """Return how many parties wait at the moment."""
-        return self._runner.run(self._rendezvous.waiting(timeout))
-
-    def __repr__(self) -> str:
-        return f"<Barrier {self._rendezvous}>"
+keep_thread_classes(__name__)

@@ -19,7 +19,6 @@ from quorate.client.callbacks import CallbackThread
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread, rest_if_over_in_loop
-from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 from quorate.recipes.release_queue import ReleaseQueue
 
@@ -199,6 +198,10 @@ class TaskRunner:
             _log.error("a callback raised", exc_info=task.exception())
 
 
+class _WatchClosed(BaseException):
+    """Raised in the flow of a closed watch, where asyncio would raise CancelledError."""
+
+
 @final
 class ThreadWatchRunner:
     """Carries out the flows of one watch in the calling thread, until any thread closes the watch."""
@@ -215,35 +218,23 @@ class ThreadWatchRunner:
     def run(self, flow: Flow[T]) -> T | None:
         """Return the result of a flow, or None if the watch is closed."""
         try:
-            step = next(flow)
-            while not self.closed:
-                try:
-                    answer = self._wait(step)
-                except BaseException as error:  # noqa: PERF203
-                    step = flow.throw(error)
-                else:
-                    if not self.closed:
-                        step = flow.send(answer)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        except QuorateError:
-            rest_if_over()
-            raise
-        flow.close()
-        return None
-
-    def _wait(self, step: Step) -> Any:
-        if isinstance(step, Pause):
-            time.sleep(step.seconds)
+            return run(flow, self._take_step)
+        except _WatchClosed:
             return None
+
+    def _take_step(self, step: Step) -> Any:
         while not self.closed:
+            if isinstance(step, Pause):
+                return time.sleep(step.seconds)
             try:
-                return wait_for(step, SLICE_SECONDS)
-            except RequestTimeout:  # noqa: PERF203
-                if step.done:  # the timeout is the answer, and not the end of the slice
-                    return step.wait(0.0)
-        return None
+                answer = wait_for(step, SLICE_SECONDS)
+            except RequestTimeout:
+                if not step.done:
+                    continue  # only the slice has ended
+                answer = step.wait(0.0)
+            if not self.closed:
+                return answer
+        raise _WatchClosed
 
     def close(self) -> None:
         """Let the watch end."""

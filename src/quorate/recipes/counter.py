@@ -5,14 +5,15 @@ from __future__ import annotations
 import time
 from typing import Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import InvalidArgument
-from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.names import Name
 from quorate.store import commands
 
-__all__ = ["AsyncCounter", "Counter"]
+__all__ = ["AsyncCounter"]
 
 _INT64: Final = 1 << 63
 
@@ -125,55 +126,4 @@ class AsyncCounter:
         return f"<Counter {self._flows}>"
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Counter:
-    """A 64-bit integer that any number of processes add to. It starts at 0. Made by :meth:`Client.counter`.
-
-    Each addition happens exactly once, even if the client has to send it again. If its outcome is still unknown after
-    ``timeout``, it raises RequestTimeout, and another call would be another addition.
-
-    A sum that does not fit raises Rejected, and the counter stays as it was. When the connection is SUSPENDED, calls
-    wait for the cluster. After it was LOST, later calls work again by themselves.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     hits = client.counter("hits")
-    ...     hits.increment(), hits.increment(10), hits.decrement(), hits.get()
-    (1, 11, 10, 10)
-    """
-
-    __slots__ = ("_flows", "_runner")
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key) -> None:
-        self._flows = CounterFlows(context, name)
-        self._runner = runner
-
-    def increment(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``by`` and return the sum."""
-        return self._runner.run(self._flows.add(_integer(by, "increment"), timeout))
-
-    def decrement(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Subtract ``by`` and return the result, which may be negative."""
-        return self._runner.run(self._flows.add(_integer(-_integer(by, "decrement"), "increment"), timeout))
-
-    def get(self, *, timeout: float | None = None) -> int:
-        """Return the value. It includes every addition that was acknowledged before the call."""
-        return self._runner.run(self._flows.get(timeout))
-
-    def set(self, value: int, *, expected: int | None = None, timeout: float | None = None) -> bool:
-        """Set the value, with ``expected`` only if it has that value now. Return whether it was set.
-
-        >>> import quorate
-        >>> with quorate.local() as client:
-        ...     version = client.counter("schema")
-        ...     version.set(7, expected=0), version.set(8, expected=0), version.get()
-        (True, False, 7)
-        """
-        wanted = None if expected is None else _integer(expected, "expected value")
-        return self._runner.run(self._flows.set(_integer(value, "value"), wanted, timeout))
-
-    def __repr__(self) -> str:
-        return f"<Counter {self._flows}>"
+keep_thread_classes(__name__)

@@ -5,20 +5,21 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, Value, value_of
 from quorate.client.outcomes import KINDS, checked
 from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
 from quorate.recipes.acquisition import PermitHolders
-from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
-from quorate.recipes.handle import HeldPermit, TaskHandle, ThreadHandle
-from quorate.recipes.inspection import AsyncInspection, Inspection
+from quorate.recipes.context import RecipeContext, TaskRunner
+from quorate.recipes.handle import HeldPermit, TaskHandle
+from quorate.recipes.inspection import AsyncInspection
 from quorate.recipes.opening import opening
 from quorate.recipes.options import permit_options
 from quorate.store import commands
 from quorate.store.views import PermitKind, Result
 
-__all__ = ["AsyncElection", "AsyncObservation", "AsyncTerm", "Election", "Leader", "Observation", "Term"]
+__all__ = ["AsyncElection", "AsyncObservation", "AsyncTerm", "Leader"]
 
 LOOK_SECONDS: Final = 30.0
 """How long one query of the history of an election stays open."""
@@ -59,7 +60,7 @@ def current_leader(context: RecipeContext, name: bytes, timeout: float) -> Flow[
     return Leader(first.value, first.token, first.session) if first is not None and first.token else None
 
 
-class Observer:
+class LeaderObserver:
     """The position of an observer in the history of an election. It stays valid however a call ends."""
 
     def __init__(self, context: RecipeContext, name: bytes) -> None:
@@ -135,7 +136,7 @@ class AsyncObservation:
     It always reports the latest leader, but may skip one that led only briefly. Only one task at a time may iterate.
     """
 
-    def __init__(self, observer: Observer, runner: TaskRunner) -> None:
+    def __init__(self, observer: LeaderObserver, runner: TaskRunner) -> None:
         self._observer = observer
         self._runner = runner
 
@@ -191,113 +192,10 @@ class AsyncElection(AsyncInspection):
 
     def observe(self) -> AsyncObservation:
         """Return an :class:`Observation` of the current leader and all that follow."""
-        return AsyncObservation(Observer(self._options.context, self._options.name), self._runner)
+        return AsyncObservation(LeaderObserver(self._options.context, self._options.name), self._runner)
 
     def __repr__(self) -> str:
         return f"<Election {self._options.shown_name!r}, lease {self._options.lease:g} s>"
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Term(HeldPermit, ThreadHandle):
-    """A term as leader. A context manager that resigns at the end.
-
-    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. The term also
-    ends when Python collects this object.
-    """
-
-    def __init__(self, holders: PermitHolders, runner: ThreadRunner) -> None:
-        super().__init__(holders, runner)
-        self._value = holders.options.value
-
-    @property
-    def value(self) -> bytes:
-        """The value that others read."""
-        return self._value
-
-    def proclaim(self, value: Value, timeout: float | None = None) -> None:
-        """Change the value that others read. Raises LockLost if this process no longer leads."""
-        new = value_of(value)
-        self._runner.run(proclaim(self._holders, new, timeout))
-        self._value = new
-
-    def resign(self, timeout: float | None = None) -> None:
-        """Stop leading. The next candidate leads in the same moment.
-
-        Raises Rejected if this term has ended already, and LockLost if it was lost.
-        """
-        self._release(timeout)
-
-    def __enter__(self) -> Term:
-        self._enter_scope()
-        return self
-
-
-@final
-class Observation:
-    """An iterator over leaders, beginning with the current one. It waits forever.
-
-    It always reports the latest leader, but may skip one that led only briefly. Only one thread at a time may iterate.
-    """
-
-    def __init__(self, observer: Observer, runner: ThreadRunner) -> None:
-        self._observer = observer
-        self._runner = runner
-
-    def __iter__(self) -> Observation:
-        return self
-
-    def __next__(self) -> Leader:
-        return self._runner.run(self._observer.next())
-
-    def __repr__(self) -> str:
-        return f"<Observation, last {self._observer.last}>"
-
-
-@final
-class Election(Inspection):
-    """An election: one of all candidates leads. Made by :meth:`quorate.Client.election`.
-
-    The states CONNECTED, SUSPENDED and LOST of a leader are those of the holder of a :class:`Lock`. A paused leader may
-    continue briefly after another has taken over, so check the term's token where it matters.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     chief = client.election("scheduler")
-    ...     with chief.campaign(b"me") as term:
-    ...         chief.leader().value, term.held
-    ...         term.proclaim(b"still me")
-    ...         chief.leader().value
-    ...     chief.leader() is None
-    (b'me', True)
-    b'still me'
-    True
-    """
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
-        self._options = permit_options(context, PermitKind.ELECTION, "the election", name, **options)
-        self._runner = runner
-
-    def campaign(self, value: Value = b"", timeout: float | None = None) -> Term:
-        """Wait to lead, up to ``timeout`` seconds, with a value that others can read. Candidates are served in order.
-
-        None means the timeout of the election, and 0 tries once. Raises NotHappened if another candidate leads, and
-        names it. Raises Rejected if the name has another use. A wait that ends early leaves nothing behind.
-        """
-        term = Term(PermitHolders(replace(self._options, value=value_of(value))), self._runner)
-        term._acquire_or_raise(timeout)
-        return term
-
-    def leader(self, timeout: float | None = None) -> Leader | None:
-        """Return the current :class:`Leader`, or None."""
-        context = self._options.context
-        return self._runner.run(current_leader(context, self._options.name, context.seconds(timeout)))
-
-    def observe(self) -> Observation:
-        """Return an :class:`Observation` of the current leader and all that follow."""
-        return Observation(Observer(self._options.context, self._options.name), self._runner)
-
-    def __repr__(self) -> str:
-        return f"<Election {self._options.shown_name!r}, lease {self._options.lease:g} s>"
+keep_thread_classes(__name__)

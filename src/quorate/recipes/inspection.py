@@ -6,17 +6,18 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.outcomes import checked
 from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected
 from quorate.limits import LABEL_BYTES_MAX
-from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.options import PermitOptions
 from quorate.recipes.permits import wall_ms
 from quorate.store import commands
 from quorate.store.views import Status
 
-__all__ = ["AsyncInspection", "Claim", "Inspection", "claims", "force_release", "refusal"]
+__all__ = ["AsyncInspection", "Claim", "claims", "force_release", "refusal"]
 
 CLAIMS_MAX: Final = 100
 """Places of a queue that one query shows."""
@@ -116,26 +117,4 @@ class AsyncInspection:
         return await self._runner.run(force_release(self._options, reason, token, timeout))
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-class Inspection:
-    """The methods for operators that every handle of a permit has."""
-
-    _options: PermitOptions
-    _runner: ThreadRunner
-
-    def holders(self, *, timeout: float | None = None) -> list[Claim]:
-        """Ask the cluster who holds it, with label, token and time."""
-        return self._runner.run(_claims(self._options, False, timeout))
-
-    def waiters(self, *, timeout: float | None = None) -> list[Claim]:
-        """Ask the cluster who waits, in order. Holders and waiters together are limited to the first 100."""
-        return self._runner.run(_claims(self._options, True, timeout))
-
-    def force_release(self, reason: str, token: int | None = None, *, timeout: float | None = None) -> int:
-        """Take it from its holders, who get the ``reason`` with LockLost. For operators.
-
-        With ``token`` only that grant is taken. Return how many holders lost it. Raises Rejected if there is no holder.
-        """
-        return self._runner.run(force_release(self._options, reason, token, timeout))
+keep_thread_classes(__name__)

@@ -8,19 +8,20 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LockLost, QuorateError, Rejected
 from quorate.recipes._grant import Grant
 from quorate.recipes.acquisition import Acquisition, PermitHolders, Scope
-from quorate.recipes.context import Notifier, RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 from quorate.recipes.handle import Handle
-from quorate.recipes.lock import AsyncLockable, Lockable
+from quorate.recipes.lock import AsyncLockable
 from quorate.recipes.options import callback_of, permit_options, wait_seconds
 from quorate.store.views import PermitKind
 
-__all__ = ["AsyncMultiLock", "MultiLock"]
+__all__ = ["AsyncMultiLock"]
 
 LOCKS_MAX: Final = 256
 
@@ -221,27 +222,4 @@ class AsyncMultiLock(MultiLockView, AsyncLockable):
         super().__init__(MultiHolders(context, names, options), runner)
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class MultiLock(MultiLockView, Lockable):
-    """Several locks as one: all are held, or none. A context manager, made by :meth:`quorate.Client.multi_lock`.
-
-    The locks are acquired in the order of their names, so programs that use multi-locks never deadlock. Each excludes
-    :meth:`quorate.Client.lock` of the same name.
-
-    * CONNECTED: all locks are held, and ``held`` is true.
-    * SUSPENDED: all are held for ``remaining`` more seconds, and ``on_suspect()`` was called.
-    * LOST: at least one is not held. ``on_lost(reason)`` was called. Leaving the block releases the others and raises
-      LockLost.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     with client.multi_lock(["accounts/9", "accounts/4"]) as both:
-    ...         both.held, list(both.tokens)
-    (True, ['accounts/4', 'accounts/9'])
-    """
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, names: Iterable[Key], **options: Any) -> None:
-        super().__init__(MultiHolders(context, names, options), runner)
+keep_thread_classes(__name__)

@@ -12,18 +12,19 @@ import weakref
 from dataclasses import replace
 from typing import Any, Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import Rejected
 from quorate.recipes.acquisition import Acquisition, PermitHolders
-from quorate.recipes.context import Notifier, RecipeContext, TaskRunner, ThreadRunner
-from quorate.recipes.handle import HeldPermit, TaskHandle, ThreadHandle
-from quorate.recipes.inspection import AsyncInspection, Inspection
+from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
+from quorate.recipes.handle import HeldPermit, TaskHandle
+from quorate.recipes.inspection import AsyncInspection
 from quorate.recipes.options import PermitOptions, permit_options
 from quorate.recipes.weak_values import WeakValues
 from quorate.store.views import RWLOCK_CAPACITY, PermitKind
 
-__all__ = ["AsyncRWLock", "AsyncTakeable", "RWLock", "Takeable"]
+__all__ = ["AsyncRWLock", "AsyncTakeable"]
 
 
 @final
@@ -144,59 +145,4 @@ class AsyncRWLock(AsyncInspection):
         return f"<RWLock {self._options.shown_name!r}, lease {self._options.lease:g} s>"
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Takeable(HeldPermit, ThreadHandle):
-    """Something that can be held, like a lock. A context manager, with ``acquire`` and ``release``."""
-
-    def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for it up to ``timeout`` seconds, and return whether it was granted.
-
-        None means the timeout that it was made with, and 0 tries once. Raises Rejected if this object holds it already
-        or the name has another use. A wait that ends early leaves nothing behind.
-        """
-        return self._acquire(timeout)
-
-    def release(self, timeout: float | None = None) -> None:
-        """Release it. The next waiter gets it in the same moment.
-
-        Raises Rejected if it is not held, and LockLost if it was lost. After any other error it is released in the
-        background.
-        """
-        self._release(timeout)
-
-
-@final
-class RWLock(Inspection):
-    """A lock for any number of readers or one writer. Made by :meth:`quorate.Client.rwlock`.
-
-    Readers and writers wait in one queue, so neither starves. A reader that asks for ``write()`` gets Rejected, because
-    two such readers would deadlock. The states CONNECTED, SUSPENDED and LOST are those of :class:`Lock`.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     prices = client.rwlock("prices")
-    ...     with prices.read() as one, prices.read() as another:
-    ...         one.held, another.held
-    ...     with prices.write() as alone:
-    ...         alone.token > one.token
-    (True, True)
-    True
-    """
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
-        self._options = _rwlock_options(context, name, options)
-        self._runner = runner
-
-    def read(self) -> Takeable:
-        """Return the reader's side, for one holder. Readers that are admitted together may have equal tokens."""
-        return Takeable(_side(self._options, writes=False), self._runner)
-
-    def write(self) -> Takeable:
-        """Return the writer's side, for one holder. Its token is greater than all earlier ones."""
-        return Takeable(_side(self._options, writes=True), self._runner)
-
-    def __repr__(self) -> str:
-        return f"<RWLock {self._options.shown_name!r}, lease {self._options.lease:g} s>"
+keep_thread_classes(__name__)

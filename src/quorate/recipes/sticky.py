@@ -15,19 +15,20 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import Any, Final, final
 
+from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Turn
 from quorate.errors import QuorateError, Rejected
 from quorate.recipes._grant import Grant, HolderState
 from quorate.recipes.acquisition import Acquisition
-from quorate.recipes.context import Notifier, RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 from quorate.recipes.handle import Block, CancelScope, Handle, TaskHandle, ThreadHandle
-from quorate.recipes.inspection import AsyncInspection, Inspection, refusal
+from quorate.recipes.inspection import AsyncInspection, refusal
 from quorate.recipes.options import PermitOptions, permit_options, wait_seconds
 from quorate.store.views import PermitKind
 
-__all__ = ["AsyncStickyLock", "StickyHolders", "StickyLock"]
+__all__ = ["AsyncStickyLock", "StickyHolders"]
 
 HAND_OVER_SECONDS: Final = 10.0
 """Timeout of a release in the background. Afterwards it goes on without an answer."""
@@ -311,42 +312,4 @@ class AsyncStickyLock(StickyView, AsyncInspection, TaskRetaking):
             await self._release(timeout)
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class StickyLock(StickyView, Inspection, ThreadRetaking):
-    """A lock that stays with this process after its release, until another process asks for it.
-
-    Taking it again needs no round trip. Another process gets it at once, or at the end of the current block.
-    :meth:`quorate.Client.lock` with the same name is the same lock. A context manager, made by
-    :meth:`quorate.Client.sticky_lock`.
-
-    * CONNECTED: inside a block the lock is held, and ``held`` is true.
-    * SUSPENDED: the lock is held, and can be taken again, for ``remaining`` more seconds.
-    * LOST: others may have it. Inside a block ``on_lost(reason)`` is called, and leaving the block raises LockLost.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     lock = client.sticky_lock("shard/7")
-    ...     with lock:
-    ...         first = lock.token
-    ...     with lock:
-    ...         lock.held, lock.token == first
-    ...     lock.held, lock.kept
-    (True, True)
-    (False, True)
-    """
-
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
-        self._options = permit_options(context, PermitKind.MUTEX, "the sticky lock", name, **options)
-        super().__init__(StickyHolders(self._options), runner)
-
-    def release(self, timeout: float | None = None) -> None:
-        """Leave the lock. It stays here unless another process asked for it.
-
-        Raises Rejected if no owner is inside, and LockLost if the lock was lost.
-        """
-        retained = self._holders.retained
-        if retained is None or not retained.state.rest(get_ident()):
-            self._release(timeout)
+keep_thread_classes(__name__)

@@ -2,15 +2,17 @@
 
 ::
 
-    services.py       Services and its asyncio twin: what users hold
-    registration.py   an instance that this process has registered: its session, its status, its end
-    checks.py         health checks, and what several results in a row mean
-    directory.py      the instances that the cluster has, by service
-    picking.py        one of several instances: in turn, by load or by key
-    instance.py       an instance, and how it is stored
+    services.py       Services, the public class
+    registration.py   keeps an instance of this process registered, with its status
+    listing.py        stores a registration in a key of a session
+    catalog.py        stores and follows registrations in Consul's catalog instead
+    checks.py         health checks and their thresholds
+    directory.py      merges registrations into instances
+    picking.py        load balancing: round robin, least outstanding requests, or by key
+    instance.py       an instance, and its stored form
 
-Everything stands on the public client. Checks contact only the address that was registered, from the process that
-registered it.
+Like a recipe, the logic is written once, as flows over a backend. A check contacts only the registered address, from
+the process that registered it.
 """
 
 from quorate.services.checks import CallCheck, Check, HTTPCheck, TCPCheck, TTLCheck

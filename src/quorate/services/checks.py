@@ -1,7 +1,7 @@
-"""Health checks of a registered instance: what to ask, and what several answers in a row mean.
+"""Health checks of a registered instance, and the thresholds at which its status changes.
 
-A check runs in a thread of its own. One that hangs counts as failed, and is not started again before it ends. HTTP and
-TCP checks connect to the address that this process has registered, and nowhere else.
+A check runs in a thread of its own. A check that hangs counts as failed, and is not restarted until it ends. HTTP and
+TCP checks connect only to the address that this process has registered.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from typing import Any, Final, final
 
 from quorate.engine.imports import lazy_import
 from quorate.errors import InvalidArgument
-from quorate.mapping.scripts import Runner
+from quorate.mapping.spawner import Spawner
 
-__all__ = ["CallCheck", "Check", "HTTPCheck", "Monitor", "TCPCheck", "TTLCheck", "check_of"]
+__all__ = ["CallCheck", "Check", "CheckMonitor", "HTTPCheck", "TCPCheck", "TTLCheck", "check_of"]
 
-START_SECONDS: Final = 0.2
-"""Between checks until the first one passes: a server starts to listen at any moment."""
+STARTUP_INTERVAL_SECONDS: Final = 0.2
+"""Interval of checks until the first one passes. It is short because the server may start listening at any moment."""
 
 
-class Failed(Exception):
-    """The text says why a check did not pass."""
+class CheckFailed(Exception):
+    """A check did not pass. The message says why."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Check:
-    """How often to check, and what to make of it.
+    """The timing and thresholds of a health check.
 
     A check runs every ``interval`` seconds and fails if it takes more than ``timeout`` seconds. The instance is failing
     after ``fall`` failures in a row, and passing again after ``rise`` successes.
@@ -42,14 +42,14 @@ class Check:
 
     def __post_init__(self) -> None:
         for name in ("interval", "timeout"):
-            _above_zero(name, getattr(self, name))
+            _check_positive(name, getattr(self, name))
         for name in ("rise", "fall"):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-                raise InvalidArgument(f"invalid {name} {value!r}: expected how many checks in a row, at least 1")
+                raise InvalidArgument(f"invalid {name} {value!r}: expected a number of consecutive checks, at least 1")
 
     def probe(self, address: str, port: int) -> Callable[[], Any]:
-        """Return a function that raises an exception if the instance is not well."""
+        """Return a function that raises an exception if the instance is unhealthy."""
         raise NotImplementedError
 
 
@@ -70,7 +70,7 @@ class HTTPCheck(Check):
         with lazy_import():
             import http.client  # most programs that use the client have no such check
 
-        def ask() -> None:
+        def request() -> None:
             connection = http.client.HTTPConnection(address, port, timeout=self.timeout)
             try:
                 connection.request("GET", self.path, headers={"User-Agent": "quorate-check", "Connection": "close"})
@@ -78,9 +78,9 @@ class HTTPCheck(Check):
             finally:
                 connection.close()
             if not 200 <= status < 300:
-                raise Failed(f"GET {self.path} was answered with {status}")
+                raise CheckFailed(f"GET {self.path} was answered with {status}")
 
-        return ask
+        return request
 
 
 @dataclass(frozen=True)
@@ -115,16 +115,16 @@ class TTLCheck(Check):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        _above_zero("ttl", self.ttl)
+        _check_positive("ttl", self.ttl)
 
 
-def _above_zero(name: str, value: float) -> None:
+def _check_positive(name: str, value: float) -> None:
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value < math.inf:
         raise InvalidArgument(f"invalid {name} {value!r}: expected a number of seconds above 0")
 
 
 def check_of(check: Any) -> Check:
-    """A check as users write it: a function, or one of the classes above."""
+    """Return the check for a user's argument: a function, or an instance of one of the classes above."""
     if isinstance(check, Check) and type(check) is not Check:
         return check
     if callable(check) and not inspect.isclass(check):
@@ -135,51 +135,51 @@ def check_of(check: Any) -> Check:
 
 
 @final
-class Monitor:
-    """Runs one check again and again. :meth:`step` is called when it is due, and when ``ring`` was."""
+class CheckMonitor:
+    """Runs one check periodically. Its owner calls :meth:`step` when that is due, and after each call of ``wake``."""
 
-    def __init__(self, check: Check, address: str, port: int, runner: Runner, ring: Callable[[], None]) -> None:
+    def __init__(self, check: Check, address: str, port: int, spawner: Spawner, wake: Callable[[], None]) -> None:
         self.is_passing = False
         self.reason = "it has not passed a check yet"
         self._check = check
         self._probe = None if isinstance(check, TTLCheck) else check.probe(address, port)
-        self._runner = runner
-        self._ring = ring
+        self._spawner = spawner
+        self._wake = wake
         self._has_passed = False
-        self._streak = 0  # results in a row that speak against the current state
-        self._at = 0.0  # the next check, or the time limit of the running one
+        self._streak = 0  # consecutive results that contradict the current state
+        self._due_at = 0.0  # the next check, or the time limit of the running one
         self._results: list[Any] | None = None  # of the running check; empty until it ends
         self._is_late = False
 
     def beat(self, now: float) -> None:
-        """A sign of life, for a TTLCheck."""
+        """Record a heartbeat for a TTLCheck."""
         if isinstance(self._check, TTLCheck):
-            self._at = now + self._check.ttl
-            self._ring()
+            self._due_at = now + self._check.ttl
+            self._wake()
 
     def step(self, now: float) -> float:
-        """Do what is due, and return when there is something to do again."""
+        """Collect or start a check if that is due, and return the time of the next step."""
         if self._probe is None:
-            self.is_passing = now < self._at
+            self.is_passing = now < self._due_at
             self.reason = "" if self.is_passing else "the program has not called beat() in time"
-            return self._at if self.is_passing else math.inf
+            return self._due_at if self.is_passing else math.inf
         if self._results:
             result = self._results[0]
             self._results = None
             if self._is_late:
-                self._at = now
+                self._due_at = now
             else:
-                self._count(_failure_of(result))
+                self._record(_failure_of(result))
                 pause = self._check.interval
-                self._at = now + (pause if self._has_passed else min(pause, START_SECONDS))
-        elif self._results is not None and now >= self._at:
+                self._due_at = now + (pause if self._has_passed else min(pause, STARTUP_INTERVAL_SECONDS))
+        elif self._results is not None and now >= self._due_at:
             self._is_late = True
-            self._count(f"the check did not end within {self._check.timeout:g} s")
-            self._at = now + self._check.interval
-        if self._results is None and now >= self._at:
+            self._record(f"the check did not end within {self._check.timeout:g} s")
+            self._due_at = now + self._check.interval
+        if self._results is None and now >= self._due_at:
             self._start()
-            self._at = now + self._check.timeout
-        return self._at
+            self._due_at = now + self._check.timeout
+        return self._due_at
 
     def _start(self) -> None:
         self._is_late = False
@@ -187,12 +187,12 @@ class Monitor:
 
         def done(result: Any) -> None:
             results.append(result)
-            self._ring()
+            self._wake()
 
         assert self._probe is not None, "only checks with a probe are started"
-        self._runner.call(self._probe, done)
+        self._spawner.call(self._probe, done)
 
-    def _count(self, failure: str | None) -> None:
+    def _record(self, failure: str | None) -> None:
         self._has_passed = self._has_passed or failure is None
         if (failure is None) == self.is_passing:
             self._streak = 0
@@ -205,7 +205,7 @@ class Monitor:
 
 
 def _failure_of(result: Any) -> str | None:
-    if isinstance(result, Failed):
+    if isinstance(result, CheckFailed):
         return str(result)
     if isinstance(result, Exception):
         return f"{type(result).__name__}: {result}"

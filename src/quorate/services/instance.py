@@ -1,4 +1,4 @@
-"""An instance of a service, and the key that stands for it in the store.
+"""An instance of a service, and its key in the store.
 
 Each process that registers an instance has a key of its own, which belongs to its session::
 
@@ -27,7 +27,7 @@ PASSING: Final = "passing"
 DRAINING: Final = "draining"
 FAILING: Final = "failing"
 
-EVERYWHERE: Final = ("0.0.0.0", "::", "*")
+WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::", "*")
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Instance:
     """A program that offers a service at an address. ``str(instance)`` is ``address:port``.
 
     ``status`` is "passing", "failing" (``reason`` says why) or "draining". In a ``with`` block the instance counts as
-    busy with one more request of this process; ``least_outstanding`` goes by that.
+    busy with one more request of this process; ``least_outstanding`` uses this count.
     """
 
     service: str
@@ -68,7 +68,7 @@ class Instance:
 
 
 def prefix_of(service: str) -> str:
-    """The prefix of a service's keys. Raises InvalidArgument for a name that cannot be one.
+    """Return the prefix of a service's keys. Raises InvalidArgument for an invalid name.
 
     >>> prefix_of("api"), prefix_of("team/api")
     ('.quorate/services/api/', '.quorate/services/team%2Fapi/')
@@ -82,12 +82,12 @@ def prefix_of(service: str) -> str:
 def instance_of(
     service: str, address: str, port: int | str, tags: Iterable[str], metadata: Mapping[str, Any], weight: float
 ) -> Instance:
-    """Check what a user registers. Raises InvalidArgument that says what to write."""
+    """Validate the arguments of a registration, and return the instance. Raises InvalidArgument."""
     prefix_of(service)
     if not isinstance(address, str) or not address.strip():
         raise InvalidArgument(f"invalid address {address!r}: expected a host name or an IP address")
     host = address.strip().removeprefix("[").removesuffix("]")
-    if host in EVERYWHERE:
+    if host in WILDCARD_ADDRESSES:
         raise InvalidArgument(
             f"invalid address {address!r}: a server listens on it, but nobody can connect to it; register an address "
             "of this machine that the callers can reach"
@@ -100,9 +100,9 @@ def instance_of(
         raise InvalidArgument(f"invalid address {address!r}: expected a host name or an IP address, without a port")
     names = () if isinstance(tags, str) else tuple(tags)
     if isinstance(tags, str) or not all(isinstance(tag, str) for tag in names):
-        raise InvalidArgument(f'invalid tags {tags!r}: expected a list of text, as ["v2", "eu"]')
+        raise InvalidArgument(f'invalid tags {tags!r}: expected a list of strings, such as ["v2", "eu"]')
     if not isinstance(metadata, Mapping):
-        raise InvalidArgument(f'invalid metadata {metadata!r}: expected a dictionary, as {{"version": "2"}}')
+        raise InvalidArgument(f'invalid metadata {metadata!r}: expected a dictionary, such as {{"version": "2"}}')
     if isinstance(weight, bool) or not isinstance(weight, (int, float)) or not 0 < weight < math.inf:
         raise InvalidArgument(f"invalid weight {weight!r}: expected a number above 0")
     details = {str(key): str(value) for key, value in metadata.items()}
@@ -110,7 +110,7 @@ def instance_of(
 
 
 def encoded(instance: Instance) -> bytes:
-    """The value of an instance's key."""
+    """Return the value of an instance's key."""
     return json.dumps(
         {
             "address": instance.address, "port": instance.port, "tags": instance.tags,
@@ -122,7 +122,7 @@ def encoded(instance: Instance) -> bytes:
 
 
 def decoded(service: str, value: bytes) -> Instance | None:
-    """The instance in a value, or None if another program wrote it.
+    """Return the instance stored in a value, or None if the value has another format.
 
     >>> decoded("api", encoded(Instance("api", "10.0.0.5", 8000, ("v2",))))
     Instance(service='api', address='10.0.0.5', port=8000, tags=('v2',), metadata={}, weight=1.0, status='passing',
@@ -130,11 +130,11 @@ def decoded(service: str, value: bytes) -> Instance | None:
     >>> decoded("api", b"by hand")
     """
     try:
-        found = json.loads(value.decode())
+        fields = json.loads(value.decode())
         return Instance(
-            service, str(found["address"]), int(found["port"]), tuple(map(str, found["tags"])),
-            {str(key): str(each) for key, each in found["metadata"].items()}, float(found["weight"]),
-            str(found["status"]), str(found["reason"]),
+            service, str(fields["address"]), int(fields["port"]), tuple(map(str, fields["tags"])),
+            {str(key): str(item) for key, item in fields["metadata"].items()}, float(fields["weight"]),
+            str(fields["status"]), str(fields["reason"]),
         )  # fmt: skip
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None

@@ -1,4 +1,4 @@
-"""Where a registered instance is written: by default to a key that belongs to a session."""
+"""Stores a registered instance, by default in a key that belongs to a session."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import contextlib
 import math
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol, final
+from typing import Final, Protocol, final
 
+from quorate.client.backend import ClientSession
+from quorate.client.flow import Flow
+from quorate.client.keys import key_of
+from quorate.client.outcomes import checked
 from quorate.errors import QuorateError, SessionLost
-from quorate.mapping.scripts import Script
+from quorate.recipes.context import RecipeContext
 from quorate.services.instance import Instance, encoded, prefix_of
-
-if TYPE_CHECKING:
-    from quorate.api.client import Client
+from quorate.store import commands
 
 __all__ = ["KeyListing", "Listing"]
 
@@ -23,16 +25,16 @@ CLOSE_SECONDS: Final = 0.5
 class Listing(Protocol):
     """The record of one instance that other processes see."""
 
-    def check(self, instance: Instance) -> None:
+    def validate(self, instance: Instance) -> None:
         """Raise InvalidArgument if the instance cannot be written here."""
 
     def due_at(self) -> float:
         """Return when the record has to be written again even without a change, by `time.monotonic`."""
 
-    def write(self, instance: Instance, on_lost: Callable[[], None], timeout: float | None) -> Script[None]:
-        """Write the record. ``on_lost`` may be called in any thread if it becomes due early."""
+    def write(self, instance: Instance, on_lost: Callable[[], None], timeout: float | None) -> Flow[None]:
+        """Write the record. ``on_lost`` is called, in any thread, if it has to be written again early."""
 
-    def remove(self, timeout: float | None) -> Script[None]:
+    def remove(self, timeout: float | None) -> Flow[None]:
         """Remove the record, if it may have been written."""
 
     def abandon(self) -> None:
@@ -43,42 +45,47 @@ class Listing(Protocol):
 class KeyListing:
     """A key of a session. See :class:`Listing`."""
 
-    def __init__(self, client: Any, instance: Instance, ttl: float) -> None:
-        self._client: Client = client
+    def __init__(self, context: RecipeContext, instance: Instance, ttl: float) -> None:
+        self._context = context
         self._ttl = ttl
-        self._key = f"{prefix_of(instance.service)}{instance}/{os.urandom(8).hex()}"
-        self._session: Any = None  # quorate.Session
+        self._key = key_of(f"{prefix_of(instance.service)}{instance}/{os.urandom(8).hex()}", context.prefix)
+        self._session: ClientSession | None = None
         self._is_lost = False
         self._is_written = False  # in this session
 
-    def check(self, instance: Instance) -> None:
+    def validate(self, instance: Instance) -> None:
         """A key can hold any instance."""
 
     def due_at(self) -> float:
-        return math.inf if self._is_written and not self._is_lost and self._session.alive else 0.0
+        is_alive = self._session is not None and not self._is_lost and self._session.held()
+        return math.inf if self._is_written and is_alive else 0.0
 
-    def write(self, instance: Instance, on_lost: Callable[[], None], timeout: float | None) -> Script[None]:
-        def lost() -> None:
-            self._is_lost = True
-            on_lost()
+    def write(self, instance: Instance, on_lost: Callable[[], None], timeout: float | None) -> Flow[None]:
+        def on_session_event(event: str) -> None:
+            if event == "lost" and session is self._session:
+                self._is_lost = True
+                on_lost()
 
+        backend, seconds = self._context.backend, self._context.seconds(timeout)
+        session = self._session
         try:
-            if self._session is None or self._is_lost:
-                with contextlib.suppress(QuorateError):  # the cluster may have forgotten it, or not yet
+            if session is None or self._is_lost:
+                with contextlib.suppress(QuorateError):  # the cluster may have ended the old session already
                     yield from self.remove(CLOSE_SECONDS)
                 self._session, self._is_lost, self._is_written = None, False, False
                 label = f"service {instance.service} at {instance}"[:200]
-                self._session = yield self._client.session(self._ttl, label=label, timeout=timeout)
-                self._session.on_lost(lost)
-            yield self._client.put(self._key, encoded(instance), session=self._session, timeout=timeout)
+                session = self._session = yield from backend.open_session(self._ttl, label, seconds)
+                backend.on_session_event(session, on_session_event)
+            command = commands.put(self._key, encoded(instance), session=session.session, owned=True)
+            checked((yield from backend.write(command, seconds, session)))
             self._is_written = True
         except SessionLost:
             self._is_lost = True
             raise
 
-    def remove(self, timeout: float | None) -> Script[None]:
+    def remove(self, timeout: float | None) -> Flow[None]:
         if (session := self._session) is not None:
-            yield session.close(timeout=timeout)
+            yield from self._context.backend.close_session(session, self._context.seconds(timeout))
 
     def abandon(self) -> None:
         """The client ends its sessions itself."""

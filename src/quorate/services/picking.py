@@ -1,4 +1,4 @@
-"""One of several instances for a request: in turn, the least busy one, or the owner of a key. This needs no request."""
+"""Picks an instance for a request, locally: by round robin, by load, or by the hash of a key."""
 
 from __future__ import annotations
 
@@ -15,34 +15,36 @@ __all__ = ["Picker"]
 
 
 class Picker:
-    """Picks among at least one instance. Any thread may call any method."""
+    """Picks from a nonempty list of instances. Any thread may call any method."""
 
     def __init__(self, instances: Sequence[Instance]) -> None:
         self._instances = instances
-        # Each instance comes again after 1/weight. They begin at random, so that many clients that learn of a change
-        # at the same time do not all begin with the same instance.
-        self._turns = [(random.random() / each.weight, number, each) for number, each in enumerate(instances)]
+        # The turn of an instance recurs every 1/weight. First turns are random, so that clients that learn of a change
+        # at the same time do not all start with the same instance.
+        self._turns = [
+            (random.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
+        ]
         heapq.heapify(self._turns)
         self._lock = threading.Lock()
         self._ring: Ring | None = None
         self._by_name: dict[str, Instance] = {}
 
     def next(self) -> Instance:
-        """Weighted round robin."""
+        """Return the next instance by weighted round robin."""
         with self._lock:
-            at, number, instance = self._turns[0]
-            heapq.heapreplace(self._turns, (at + 1.0 / instance.weight, number, instance))
+            turn, number, instance = self._turns[0]
+            heapq.heapreplace(self._turns, (turn + 1.0 / instance.weight, number, instance))
         return instance
 
-    def least(self) -> Instance:
-        """The instance with the fewest outstanding requests for its weight; in turn if several have."""
+    def least_outstanding(self) -> Instance:
+        """Return the instance with the fewest outstanding requests for its weight. Round robin breaks ties."""
         first = self.next()
-        best = min(self._instances, key=lambda each: (each.outstanding + 1) / each.weight)
+        best = min(self._instances, key=lambda instance: (instance.outstanding + 1) / instance.weight)
         return first if (first.outstanding + 1) / first.weight <= (best.outstanding + 1) / best.weight else best
 
     def owner(self, key: Key) -> Instance:
-        """The owner of a key by consistent hashing: the same for all clients that know the same instances."""
+        """Return the owner of a key by consistent hashing. Clients that know the same instances agree on it."""
         if self._ring is None:
-            self._by_name = {str(each): each for each in self._instances}
-            self._ring = Ring([Member(name, each.weight) for name, each in self._by_name.items()])
+            self._by_name = {str(instance): instance for instance in self._instances}
+            self._ring = Ring([Member(name, instance.weight) for name, instance in self._by_name.items()])
         return self._by_name[self._ring[key]]

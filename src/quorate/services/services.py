@@ -1,38 +1,38 @@
-"""``client.services``: registering, finding and picking instances, in threads and in asyncio."""
+"""``client.services``: the public class that registers, finds and picks instances."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Literal, final
+from typing import Any, Final, Literal, final
 
+from quorate._old_names import keep_thread_classes
+from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.imports import lazy_import
 from quorate.errors import InvalidArgument, Unreachable
-from quorate.mapping.follower import Changes, Follower, Row
-from quorate.mapping.live import AsyncUpdates, Live, Updates
-from quorate.mapping.scripts import Runner, Script, TaskScripts, ThreadScripts
-from quorate.recipes.base import lease_of
+from quorate.mapping.follower import Changes, PrefixFollower, read_prefix
+from quorate.mapping.live import AsyncUpdates, Live
+from quorate.mapping.spawner import Spawner, TaskSpawner
+from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.opening import opening
+from quorate.recipes.options import lease_of
 from quorate.services.checks import check_of
 from quorate.services.directory import Directory
 from quorate.services.instance import PASSING, SERVICES, Instance, instance_of, prefix_of
 from quorate.services.listing import KeyListing
 from quorate.services.picking import Picker
-from quorate.services.registration import AsyncRegistration, Entry, Registration
+from quorate.services.registration import AsyncRegistration, Registrar
 
-if TYPE_CHECKING:
-    from quorate.api.client import Client
-
-__all__ = ["AsyncServices", "Services", "Strategy"]
+__all__ = ["AsyncServices", "Strategy"]
 
 Strategy = Literal["round_robin", "least_outstanding"]
 STRATEGIES: Final = ("round_robin", "least_outstanding")
 
 
-def _catalog_of(client: Any) -> ModuleType | None:
+def _catalog_of(context: RecipeContext) -> ModuleType | None:
     """Return `quorate.services.catalog` if the client uses Consul's own catalog. Other clients do not import it."""
-    if not getattr(getattr(client._core.backend, "service", None), "uses_catalog", False):
+    if not getattr(getattr(context.backend, "service", None), "uses_catalog", False):
         return None
     with lazy_import():
         import quorate.services.catalog
@@ -40,23 +40,23 @@ def _catalog_of(client: Any) -> ModuleType | None:
     return quorate.services.catalog
 
 
-class _Followed:
-    """The instances of one service, or of all, as the cluster has them. Followed while they are picked or watched."""
+class _ServiceCache:
+    """A local copy of the instances of one service, or of all. It stays current while it is in use."""
 
-    def __init__(self, client: Any, service: str | None, runner: Runner) -> None:
+    def __init__(self, context: RecipeContext, service: str | None, spawner: Spawner) -> None:
         self.live: Live[tuple[Instance, ...]] = Live(())
         self.is_used = True
         self._service = service
         self._directory = Directory(service)
         self._pickers: dict[str | None, Picker | None] = {}
         prefix = SERVICES if service is None else prefix_of(service)
-        if catalog := _catalog_of(client):
-            self.follower = catalog.CatalogFollower(client, service, runner, self)
+        if catalog := _catalog_of(context):
+            self.follower = catalog.CatalogFollower(context, service, spawner, self)
         else:
-            self.follower = Follower(client, prefix.encode(), runner, self)
+            self.follower = PrefixFollower(context, prefix.encode(), spawner, self)
 
-    def changed(self, changes: Changes, revision: int) -> None:
-        self._directory.take(changes)
+    def apply(self, changes: Changes, revision: int) -> None:
+        self._directory.apply(changes)
         self.live.publish(self._directory.all(), revision)
         self._pickers = {}
 
@@ -64,106 +64,107 @@ class _Followed:
         was_used, self.is_used = self.is_used, False
         return was_used or bool(self.live.listeners)
 
-    def forked(self) -> None:
-        self._pickers = {}  # a thread of the parent may have held the lock of one
+    def on_fork(self) -> None:
+        self._pickers = {}  # a thread of the parent may have held a picker's lock
 
-    def ended(self) -> None:
+    def on_close(self) -> None:
         self.live.close()
 
     def pick(self, strategy: str, key: Key | None, tag: str | None) -> Instance:
-        """Pick one of the instances that are well."""
+        """Pick a healthy instance."""
         self.is_used = True
         pickers = self._pickers
         if tag not in pickers:
-            found = _selected(self.live.value, tag, include_unavailable=False)
-            pickers[tag] = Picker(found) if found else None
+            healthy = _selected(self.live.value, tag, include_unavailable=False)
+            pickers[tag] = Picker(healthy) if healthy else None
         picker = pickers[tag]
         if picker is None:
-            raise Unreachable(self._nobody(tag))
+            raise Unreachable(self._describe_shortage(tag))
         if key is not None:
             return picker.owner(key)
-        return picker.next() if strategy == "round_robin" else picker.least()
+        return picker.next() if strategy == "round_robin" else picker.least_outstanding()
 
-    def _nobody(self, tag: str | None) -> str:
+    def _describe_shortage(self, tag: str | None) -> str:
         wanted = f"{self._service!r}" + ("" if tag is None else f" with the tag {tag!r}")
         known = _selected(self.live.value, tag, include_unavailable=True)
         if not known:
             return f"no instance of the service {wanted} is registered; `quorate services list` shows the services"
-        one = known[0]
+        first = known[0]
         return (
-            f"none of the {len(known)} instances of the service {wanted} is available: {one} is {one.status}"
-            f"{f' ({one.reason})' if one.reason else ''}"
+            f"none of the {len(known)} instances of the service {wanted} is available: {first} is {first.status}"
+            f"{f' ({first.reason})' if first.reason else ''}"
         )
 
 
 def _selected(instances: Iterable[Instance], tag: str | None, *, include_unavailable: bool) -> list[Instance]:
     return [
-        each
-        for each in instances
-        if (include_unavailable or each.status == PASSING) and (tag is None or tag in each.tags)
+        instance
+        for instance in instances
+        if (include_unavailable or instance.status == PASSING) and (tag is None or tag in instance.tags)
     ]
 
 
 class _Services:
-    """What both faces do, as scripts."""
+    """The logic of `Services` for threads and for asyncio, as flows."""
 
-    def __init__(self, client: Any) -> None:
-        self._client: Client = client
-        self._followed: dict[str | None, _Followed] = {}
-        self._entries: list[Entry] = []  # so that a registration lives as long as its client
+    def __init__(self, context: RecipeContext, spawner: Spawner) -> None:
+        self._context = context
+        self._spawner = spawner
+        self._caches: dict[str | None, _ServiceCache] = {}
+        self._registrars: list[Registrar] = []  # so that a registration lives as long as its client
 
-    def _follow(self, service: str | None, timeout: float | None, runner: Runner) -> Script[_Followed]:
-        found = self._followed.get(service)
-        if found is None or found.follower.closed:
-            new = _Followed(self._client, service, runner)
-            yield from new.follower.begin(timeout)
-            found = self._followed.get(service)
-            if found is None or found.follower.closed:
-                found = self._followed[service] = new
+    def _follow(self, service: str | None, timeout: float | None) -> Flow[_ServiceCache]:
+        cache = self._caches.get(service)
+        if cache is None or cache.follower.closed:
+            new = _ServiceCache(self._context, service, self._spawner)
+            yield from new.follower.start(timeout)
+            cache = self._caches.get(service)
+            if cache is None or cache.follower.closed:
+                cache = self._caches[service] = new
             else:  # another thread was faster
                 new.follower.close()
-        return found
+        return cache
 
     def _find(
         self, service: str | None, tag: str | None, include_unavailable: bool, timeout: float | None
-    ) -> Script[list[Instance]]:
+    ) -> Flow[list[Instance]]:
         prefix = SERVICES if service is None else prefix_of(service)
         directory = Directory(service)
-        if catalog := _catalog_of(self._client):
-            directory.take((yield from catalog.read_rows(self._client, service, timeout)))
+        if catalog := _catalog_of(self._context):
+            directory.apply((yield from catalog.read_rows(self._context, service, timeout)))
         else:
-            rows = yield self._client.range(prefix=prefix, timeout=timeout)
-            directory.take({row.key[len(prefix.encode()) :]: Row(row.value, row.mod_revision) for row in rows})
+            rows, _ = yield from read_prefix(self._context, prefix.encode(), timeout)
+            directory.apply(rows)
         return _selected(directory.all(), tag, include_unavailable=include_unavailable)
 
-    def _entry(self, instance: Instance, check: Any, ttl: float, runner: Runner) -> Entry:
+    def _add_registrar(self, instance: Instance, check: Any, ttl: float) -> Registrar:
         checks = check if isinstance(check, (list, tuple)) else [] if check is None else [check]
         ttl = lease_of(ttl, "ttl")
-        if catalog := _catalog_of(self._client):
-            listing = catalog.CatalogListing(self._client, runner, ttl)
+        if catalog := _catalog_of(self._context):
+            listing = catalog.CatalogListing(self._context, self._spawner, ttl)
         else:
-            listing = KeyListing(self._client, instance, ttl)
-        entry = Entry(listing, runner, instance, [check_of(each) for each in checks], ttl)
-        self._entries = [each for each in self._entries if not each.ended]
-        self._entries.append(entry)
-        return entry
+            listing = KeyListing(self._context, instance, ttl)
+        registrar = Registrar(listing, self._spawner, instance, list(map(check_of, checks)), ttl)
+        self._registrars = [other for other in self._registrars if not other.ended]
+        self._registrars.append(registrar)
+        return registrar
 
-    def _ready(self, service: str, strategy: str) -> _Followed | None:
-        """Return what is already followed, without a request."""
+    def _cache_for_pick(self, service: str, strategy: str) -> _ServiceCache | None:
+        """Validate the strategy, and return the service's local copy if there is one."""
         if strategy not in STRATEGIES:
             raise InvalidArgument(f"invalid strategy {strategy!r}: expected one of {', '.join(STRATEGIES)}")
-        found = self._followed.get(service)
-        return None if found is None or found.follower.closed else found
+        cache = self._caches.get(service)
+        return None if cache is None or cache.follower.closed else cache
 
     def _end(self) -> None:
-        """The client is being closed, which ends the sessions of its registrations."""
-        for followed in self._followed.values():
-            followed.follower.close()
-        for entry in self._entries:
-            entry.end()
+        """Stop all jobs. The client is being closed, which ends the sessions of its registrations."""
+        for cache in self._caches.values():
+            cache.follower.close()
+        for registrar in self._registrars:
+            registrar.end()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._client!r}>"
+        return f"<{type(self).__name__} of <{self._context!r}>>"
 
 
 @final
@@ -179,6 +180,10 @@ class AsyncServices(_Services):
     ('http://127.0.0.1:8000/', ('v2',))
     []
     """
+
+    def __init__(self, context: RecipeContext, runner: TaskRunner) -> None:
+        super().__init__(context, TaskSpawner(runner))
+        self._runner = runner
 
     @opening
     async def register(
@@ -200,13 +205,12 @@ class AsyncServices(_Services):
           with the last of them.
         - ``check``: a function, a :class:`~quorate.services.Check` or a list of them. The instance is available while
           all of them pass.
-        - ``ttl``: seconds without a sign of life of this process after which the instance disappears.
+        - ``ttl``: seconds without a heartbeat after which the instance disappears.
         """
         instance = instance_of(name, address, port, tags, metadata or {}, weight)
-        runner = TaskScripts()
-        entry = self._entry(instance, check, ttl, runner)
-        await runner.run(entry.begin(timeout))
-        return AsyncRegistration(entry)
+        registrar = self._add_registrar(instance, check, ttl)
+        await self._runner.run(registrar.start(timeout))
+        return AsyncRegistration(registrar, self._runner)
 
     async def discover(
         self,
@@ -218,10 +222,10 @@ class AsyncServices(_Services):
     ) -> list[Instance]:
         """Ask the cluster for the instances of a service, or of all services, sorted by address.
 
-        ``tag`` selects those that have it. Instances that fail their checks or are draining are left out unless
-        ``include_unavailable`` is true.
+        ``tag`` selects the instances with that tag. Instances that fail their checks or are draining are left out
+        unless ``include_unavailable`` is true.
         """
-        return await TaskScripts().run(self._find(name, tag, include_unavailable, timeout))
+        return await self._runner.run(self._find(name, tag, include_unavailable, timeout))
 
     @opening
     async def watch(
@@ -231,9 +235,8 @@ class AsyncServices(_Services):
 
         It includes instances that are not available; see :attr:`Instance.status`.
         """
-        runner = TaskScripts()
-        followed = await runner.run(self._follow(name, timeout, runner))
-        return AsyncUpdates(followed.live, runner)
+        cache = await self._runner.run(self._follow(name, timeout))
+        return AsyncUpdates(cache.live, self._runner)
 
     async def pick(
         self,
@@ -252,100 +255,10 @@ class AsyncServices(_Services):
 
         Raises Unreachable if no instance is available.
         """
-        found = self._ready(name, strategy)
-        if found is None:
-            runner = TaskScripts()
-            found = await runner.run(self._follow(name, timeout, runner))
-        return found.pick(strategy, key, tag)
+        cache = self._cache_for_pick(name, strategy)
+        if cache is None:
+            cache = await self._runner.run(self._follow(name, timeout))
+        return cache.pick(strategy, key, tag)
 
 
-# Generated from the asyncio classes above by tools/sync_faces.py. Do not edit.
-
-
-@final
-class Services(_Services):
-    """The services of a cluster, made by :attr:`Client.services`.
-
-    >>> import quorate
-    >>> with quorate.local() as client:
-    ...     with client.services.register("api", "127.0.0.1", 8000, tags=["v2"]):
-    ...         instance = client.services.pick("api")
-    ...         f"http://{instance}/", instance.tags
-    ...     client.services.discover("api")
-    ('http://127.0.0.1:8000/', ('v2',))
-    []
-    """
-
-    def register(
-        self,
-        name: str,
-        address: str,
-        port: int | str,
-        *,
-        tags: Iterable[str] = (),
-        metadata: Mapping[str, Any] | None = None,
-        weight: float = 1.0,
-        check: Any = None,
-        ttl: float = 10.0,
-        timeout: float | None = None,
-    ) -> Registration:
-        """Register an instance of the service ``name`` until it is closed or this process ends.
-
-        - ``address``, ``port``: where others reach it. Several processes may register the same address: it disappears
-          with the last of them.
-        - ``check``: a function, a :class:`~quorate.services.Check` or a list of them. The instance is available while
-          all of them pass.
-        - ``ttl``: seconds without a sign of life of this process after which the instance disappears.
-        """
-        instance = instance_of(name, address, port, tags, metadata or {}, weight)
-        runner = ThreadScripts()
-        entry = self._entry(instance, check, ttl, runner)
-        runner.run(entry.begin(timeout))
-        return Registration(entry)
-
-    def discover(
-        self,
-        name: str | None = None,
-        *,
-        tag: str | None = None,
-        include_unavailable: bool = False,
-        timeout: float | None = None,
-    ) -> list[Instance]:
-        """Ask the cluster for the instances of a service, or of all services, sorted by address.
-
-        ``tag`` selects those that have it. Instances that fail their checks or are draining are left out unless
-        ``include_unavailable`` is true.
-        """
-        return ThreadScripts().run(self._find(name, tag, include_unavailable, timeout))
-
-    def watch(self, name: str | None = None, *, timeout: float | None = None) -> Updates[tuple[Instance, ...]]:
-        """Return an iterator over the instances of a service, or of all: the current ones, and those after each change.
-
-        It includes instances that are not available; see :attr:`Instance.status`.
-        """
-        runner = ThreadScripts()
-        followed = runner.run(self._follow(name, timeout, runner))
-        return Updates(followed.live, runner)
-
-    def pick(
-        self,
-        name: str,
-        *,
-        strategy: Strategy = "round_robin",
-        key: Key | None = None,
-        tag: str | None = None,
-        timeout: float | None = None,
-    ) -> Instance:
-        """Return one available instance. Only the first call for a service asks the cluster.
-
-        - ``strategy``: "round_robin" by weight, or "least_outstanding": the instance with the fewest ``with`` blocks of
-          this process, as in ``with services.pick("api", strategy="least_outstanding") as instance:``.
-        - ``key``: pick the owner of this key by consistent hashing instead.
-
-        Raises Unreachable if no instance is available.
-        """
-        found = self._ready(name, strategy)
-        if found is None:
-            runner = ThreadScripts()
-            found = runner.run(self._follow(name, timeout, runner))
-        return found.pick(strategy, key, tag)
+keep_thread_classes(__name__)

@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 from quorate import ConfigError, InvalidArgument
-from quorate.mapping.follower import Row
+from quorate.mapping.follower import KeyChange
 from quorate.mapping.shapes import Plain, shape_of
-from quorate.mapping.table import Table
+from quorate.mapping.table import SettingsTable
 
 
 class Color(Enum):
@@ -47,11 +47,11 @@ class Settings(msgspec.Struct):
 def build(type: Any, **values: bytes | str) -> Any:
     """Return the mapping's value for these keys. ``db__port`` stands for the key db/port."""
     rows = {
-        key.replace("__", "/").encode(): Row(value.encode() if isinstance(value, str) else value, revision)
+        key.replace("__", "/").encode(): KeyChange(value.encode() if isinstance(value, str) else value, revision)
         for revision, (key, value) in enumerate(values.items(), 1)
     }
-    table: Table[Any] = Table("config/", shape_of(type))
-    table.take(rows)
+    table: SettingsTable[Any] = SettingsTable("config/", shape_of(type))
+    table.apply(rows)
     return table.value
 
 
@@ -225,13 +225,27 @@ def test_only_types_need_msgspec(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_invalid_value_delays_the_writes_of_its_transaction() -> None:
-    table: Table[dict[str, Any]] = Table("", Plain())
-    table.take({b"host": Row(b"one", 1), b"port": Row(b"1", 2), b"old": Row(b"x", 3), b".quorate/x": Row(b"no", 4)})
+    table: SettingsTable[dict[str, Any]] = SettingsTable("", Plain())
+    table.apply(
+        {
+            b"host": KeyChange(b"one", 1),
+            b"port": KeyChange(b"1", 2),
+            b"old": KeyChange(b"x", 3),
+            b".quorate/x": KeyChange(b"no", 4),
+        }
+    )
     assert table.value == {"host": "one", "port": 1, "old": "x"}
-    table.take({b"host": Row(b"two", 5), b"port": Row(b"1,5", 5), b"old": Row(None, 5), b"free": Row(b"1", 6)})
+    table.apply(
+        {
+            b"host": KeyChange(b"two", 5),
+            b"port": KeyChange(b"1,5", 5),
+            b"old": KeyChange(None, 5),
+            b"free": KeyChange(b"1", 6),
+        }
+    )
     assert table.value == {"host": "one", "port": 1, "old": "x", "free": 1}
     assert list(table.errors) == ["port"]
-    table.take({b"port": Row(b"2", 7)})
+    table.apply({b"port": KeyChange(b"2", 7)})
     assert table.value == {"host": "two", "port": 2, "free": 1}
     assert not table.errors
 
@@ -241,13 +255,13 @@ def test_deleted_required_key_keeps_its_last_value_and_delays_no_others() -> Non
         rate: int
         debug: bool = False
 
-    table: Table[Required] = Table("config/", shape_of(Required))
-    table.take({b"rate": Row(b"1", 1)})
-    table.take({b"rate": Row(None, 2)})
+    table: SettingsTable[Required] = SettingsTable("config/", shape_of(Required))
+    table.apply({b"rate": KeyChange(b"1", 1)})
+    table.apply({b"rate": KeyChange(None, 2)})
     assert table.value == Required(1)
     assert "config/rate is missing" in str(table.errors["config/rate"])
-    table.take({b"debug": Row(b"yes", 3)})
+    table.apply({b"debug": KeyChange(b"yes", 3)})
     assert table.value == Required(1, True)
-    table.take({b"rate": Row(b"5", 4)})
+    table.apply({b"rate": KeyChange(b"5", 4)})
     assert table.value == Required(5, True)
     assert not table.errors

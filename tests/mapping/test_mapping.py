@@ -137,6 +137,14 @@ def test_callbacks_in_asyncio() -> None:
     asyncio.run(example())
 
 
+@pytest.mark.native
+def test_settings_that_need_several_answers_are_read_completely(client: Any) -> None:
+    values = {f"k{number}": "x" * 900_000 for number in range(6)}
+    client.put_many({f"config/{key}": value.encode() for key, value in values.items()})
+    with client.mapping("config/") as settings:
+        assert settings.value == values
+
+
 def test_dropped_mapping_stops_following(threads: quorate.Client) -> None:
     settings = threads.mapping("config/")
     follower = settings._settings.follower
