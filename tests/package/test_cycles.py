@@ -1,71 +1,66 @@
-"""No source files import each other in a cycle."""
+"""No source files import each other in a cycle, not even inside functions or for annotations."""
 
 from __future__ import annotations
 
+import ast
 import re
-import textwrap
+from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-SOURCE = Path(__file__).parents[2] / "src"
-IMPORT = re.compile(r"^(?:from (\.*)([\w.]*) c?import (\([^)]*\)|.*)|c?import ([\w.]+))", re.MULTILINE)
-TYPE_IMPORTS = re.compile(r"^if TYPE_CHECKING:.*\n((?: +.*\n|\n)+)", re.MULTILINE)
-WITHOUT_TYPE_CYCLES = (
-    "api",
-    "app",
-    "cli",
-    "client",
-    "engine",
-    "mapping",
-    "node",
-    "raft",
-    "recipes",
-    "services",
-    "storage",
-    "store",
-    "testing/simulation",
-    "testing/torture",
-)
-"""Packages in which even annotations cause no cycle."""
+REPOSITORY = Path(__file__).parents[2]
+SOURCE = REPOSITORY / "src"
+CYTHON_IMPORT = re.compile(r"^ *(?:from (\.*)([\w.]*) c?import (\([^)]*\)|.*)|c?import ([\w.]+))", re.MULTILINE)
+DOCSTRING = re.compile(r'""".*?"""', re.DOTALL)
 
 
-def module_name(path: Path) -> str:
-    return ".".join(path.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__")
+def imports_in(path: Path) -> Iterator[tuple[int, str, list[str]]]:
+    """Yield the leading dots, the module and the names of each import statement in a file."""
+    text = path.read_text(encoding="utf-8")
+    if path.suffix != ".py":
+        for dots, module, names, plain in CYTHON_IMPORT.findall(DOCSTRING.sub("", text)):
+            yield len(dots), module or plain, re.findall(r"\w+", re.sub(r" as \w+", "", names))
+        for included in re.findall(r'^include "(.+)"', text, re.MULTILINE):
+            yield from imports_in(path.parent / included)
+        return
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.ImportFrom):
+            yield node.level, node.module or "", [alias.name for alias in node.names]
+        elif isinstance(node, ast.Import):
+            yield from ((0, alias.name, []) for alias in node.names)
 
 
-def import_graph(folder: Path, *, with_types: bool) -> dict[str, set[str]]:
-    """Return the modules of a folder, each with those that are imported when it is loaded."""
+def import_graph(folder: Path) -> dict[str, set[str]]:
+    """Return the modules of a top-level folder, each with those that it imports."""
     paths = [path for path in folder.rglob("*.p*") if path.suffix in (".py", ".pyx", ".pxd")]
-    graph: dict[str, set[str]] = {module_name(path): set() for path in paths}
+    parts = {path: path.relative_to(folder.parent).with_suffix("").parts for path in paths}
+    names = {path: ".".join(parts[path]).removesuffix(".__init__") for path in paths}
+    graph: dict[str, set[str]] = {name: set() for name in names.values()}
     for path in paths:
-        text = path.read_text(encoding="utf-8")
-        if with_types:
-            text += "\n".join(textwrap.dedent(block) for block in TYPE_IMPORTS.findall(text))
-        for dots, module, names, plain in IMPORT.findall(text):
-            parents = path.relative_to(SOURCE).parts[: -len(dots)] if dots else ()
-            module = ".".join([*parents, *filter(None, [module or plain])])
-            submodules = {f"{module}.{name}" for name in re.findall(r"\w+", names)} & graph.keys()
-            graph[module_name(path)] |= submodules or {module}
+        for dots, module, imported in imports_in(path):
+            # A script also finds the modules beside it, and those of the top-level folder.
+            is_script = not (path.parent / "__init__.py").exists() or not (folder / "__init__.py").exists()
+            bases = [parts[path][:-dots]] if dots else [(), parts[path][:-1], parts[path][:1]] if is_script else [()]
+            for base in bases:
+                absolute = ".".join([*base, *filter(None, [module])])
+                candidates = [f"{absolute}.{name}" for name in imported] or [absolute]
+                graph[names[path]] |= {name if name in graph else absolute for name in candidates}
     return {name: (imported & graph.keys()) - {name} for name, imported in graph.items()}
 
 
-def find_cycle(folder: Path, *, with_types: bool) -> list[str]:
+def find_cycle(folder: Path) -> list[str]:
     try:
-        TopologicalSorter(import_graph(folder, with_types=with_types)).prepare()
+        TopologicalSorter(import_graph(folder)).prepare()
     except CycleError as error:
         return error.args[1]
     return []
 
 
-def test_modules_have_no_import_cycle() -> None:
-    assert find_cycle(SOURCE / "quorate", with_types=False) == []
-
-
-@pytest.mark.parametrize("package", WITHOUT_TYPE_CYCLES)
-def test_annotations_need_no_import_cycle(package: str) -> None:
-    assert find_cycle(SOURCE / "quorate" / package, with_types=True) == []
+@pytest.mark.parametrize("folder", ["src/quorate", "bench"])
+def test_modules_have_no_import_cycle(folder: str) -> None:
+    assert find_cycle(REPOSITORY / folder) == []
 
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
@@ -75,14 +70,31 @@ def test_folders_of_the_framework_use_only_those_below_them() -> None:
         folder = module.removeprefix("quorate.app.").partition(".")[0]
         return folders.index(folder) if folder in folders else len(folders)
 
-    graph = import_graph(SOURCE / "quorate" / "app", with_types=True)
-    assert [(name, other) for name, imported in graph.items() for other in imported if level(other) > level(name)] == []
+    upward = [
+        (name, other)
+        for name, imported in import_graph(SOURCE / "quorate").items()
+        for other in imported
+        if name.startswith("quorate.app") and other.startswith("quorate.app") and level(other) > level(name)
+    ]
+    assert upward == []
 
 
-def test_import_cycle_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(globals(), "SOURCE", tmp_path)
-    (tmp_path / "quorate").mkdir()
-    (tmp_path / "quorate" / "a.pyx").write_text("from quorate.b cimport B\n")
-    (tmp_path / "quorate" / "b.py").write_text("if TYPE_CHECKING:\n    from quorate import a\n")
-    assert find_cycle(tmp_path, with_types=False) == []
-    assert set(find_cycle(tmp_path, with_types=True)) == {"quorate.a", "quorate.b"}
+@pytest.mark.parametrize(
+    "closing_import",
+    [
+        "import package.a",
+        "from . import a",
+        "from a import A",
+        "if TYPE_CHECKING:\n    from package import a",
+        "def later():\n    from package.a import A",
+    ],
+)
+def test_import_cycle_is_detected(tmp_path: Path, closing_import: str) -> None:
+    package = tmp_path / "package"
+    package.mkdir()
+    (package / "a.pyx").write_text('include "part.pxi"\n')
+    (package / "part.pxi").write_text("from package.b cimport B\n")
+    (package / "b.py").write_text('"""\nimport package.a\n"""\n')
+    assert find_cycle(package) == []
+    (package / "b.py").write_text(closing_import)
+    assert set(find_cycle(package)) == {"package.a", "package.b"}

@@ -1,9 +1,9 @@
-"""The backend of a FlowRig's client, and its background: what recipes use of `quorate.client`, over a store at hand."""
+"""The backend and the background loop of a FlowRig's client, over a store in this process."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from quorate.client.backend import ClientSession, Events, Rows, State
 from quorate.client.capabilities import QUORATE
@@ -12,24 +12,41 @@ from quorate.client.outcomes import error_of
 from quorate.errors import Compacted, Indeterminate, NotHappened, QuorateError, SessionLost
 from quorate.store import KeyValue, Reader
 from quorate.store.views import Acquisition, Permit, Result, SessionView
-from quorate.testing._flow_sessions import Parked, RigSession
-
-if TYPE_CHECKING:
-    from quorate.testing.flows import FlowClient, FlowTask
+from quorate.testing._flow_sessions import Parked, RigProcess, RigSession
 
 __all__ = ["RigBackend", "RigBackgroundLoop", "RigBackgroundTask"]
 
 T = TypeVar("T")
 
 TTL_SECONDS: Final = 10.0
-"""Of the session in which a client writes what belongs to no other one."""
+"""The ttl of the session for writes that belong to no other session."""
+
+
+class _Task(Protocol):
+    """The part of a :class:`~quorate.testing.flows.FlowTask` that this file uses."""
+
+    done: bool
+
+    @property
+    def flow(self) -> Flow[Any]: ...
+    def cancel(self) -> None: ...
+
+
+class _FlowProcess(RigProcess, Protocol):
+    """The part of a :class:`~quorate.testing.flows.FlowClient` that this file uses."""
+
+    timers: list[RigBackgroundTask]
+    listeners: list[tuple[RigSession, Callable[[str], None]]]
+
+    def lane(self, ttl: float, label: str = "") -> RigSession: ...
+    def spawn(self, flow: Flow[Any], name: str) -> _Task: ...
 
 
 class RigBackgroundTask:
     """See :class:`quorate.client.background.BackgroundTask`."""
 
     def __init__(self) -> None:
-        self.flow_task: FlowTask[Any] | None = None
+        self.flow_task: _Task | None = None
         self.call: Callable[[], Any] | None = None
         self.at = 0.0
         self.cancelled = False
@@ -48,12 +65,12 @@ class RigBackgroundTask:
 class RigBackgroundLoop:
     """See :class:`quorate.client.background.BackgroundLoop`: its flows are tasks of the rig."""
 
-    def __init__(self, client: FlowClient) -> None:
+    def __init__(self, client: _FlowProcess) -> None:
         self._client = client
 
     def start(self, flow: Flow[Any]) -> RigBackgroundTask:
         task = RigBackgroundTask()
-        task.flow_task = self._client.rig.spawn(flow, self._client, "in the background")
+        task.flow_task = self._client.spawn(flow, "in the background")
         return task
 
     def at(self, seconds: float, call: Callable[[], Any]) -> RigBackgroundTask:
@@ -67,11 +84,11 @@ class RigBackgroundLoop:
 
 
 class RigBackend:
-    """See :class:`quorate.client.backend.Backend`; what recipes use of it."""
+    """The part of :class:`quorate.client.backend.Backend` that recipes use."""
 
     capabilities = QUORATE
 
-    def __init__(self, client: FlowClient) -> None:
+    def __init__(self, client: _FlowProcess) -> None:
         self._client = client
         self._rig = client.rig
         self.background: Any = RigBackgroundLoop(client)

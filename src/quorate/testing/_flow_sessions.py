@@ -1,35 +1,59 @@
-"""Sessions and answers of a FlowRig: what `quorate.engine` does with sessions and questions, one step at a time.
-
-Knows nothing of flows.
-"""
+"""Sessions and answers of a FlowRig: what `quorate.engine` does with commands and queries, one step at a time."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, Protocol, final
 
 from quorate.client.outcomes import error_of
 from quorate.errors import Indeterminate, NoQuorum, NotHappened, QuorateError, RequestTimeout, SessionLost
-from quorate.store import commands
+from quorate.store import Store, commands
 from quorate.store.views import Result, SessionEnd, Status
 
-if TYPE_CHECKING:
-    from quorate.testing.flows import FlowClient, FlowRig
-
-__all__ = ["Parked", "RigAnswer", "RigSession", "Sent"]
+__all__ = ["Parked", "RigAnswer", "RigCluster", "RigProcess", "RigSession", "Sent"]
 
 MARGIN: Final = 0.1
-"""Of its ttl: so much earlier than the cluster a client takes its session for lost, as the native side does."""
+"""The share of its ttl by which a client gives up a session earlier than the cluster, as the native code does."""
 NUMBERED: Final = 1
 """The flag of a command that is applied exactly once, in order."""
 
 
-class RigAnswer:
-    """A question on its way. Waiting for it drives the rig."""
+class RigCluster(Protocol):
+    """The part of a :class:`~quorate.testing.flows.FlowRig` that sessions and backends use."""
 
-    def __init__(self, rig: FlowRig, client: FlowClient, until: float) -> None:
+    @property
+    def store(self) -> Store: ...
+    @property
+    def now(self) -> float: ...
+    @property
+    def index(self) -> int: ...
+    def next_session_id(self) -> int: ...
+    def apply(self, command: bytes) -> Result: ...
+    def end_session(self, lane: RigSession, reason: SessionEnd) -> None: ...
+    def drive(self, until: Callable[[], bool]) -> None: ...
+
+
+class RigProcess(Protocol):
+    """The part of a :class:`~quorate.testing.flows.FlowClient` that its sessions and queries use."""
+
+    dead: bool
+    cut_off: bool
+
+    @property
+    def rig(self) -> RigCluster: ...
+    @property
+    def label(self) -> str: ...
+    @property
+    def runs(self) -> bool: ...
+    def lane_says(self, lane: RigSession, what: str) -> None: ...
+
+
+class RigAnswer:
+    """A pending request. Waiting for it drives the rig."""
+
+    def __init__(self, rig: RigCluster, client: RigProcess, until: float) -> None:
         self.rig = rig
         self.client = client
         self.until = until
@@ -42,7 +66,7 @@ class RigAnswer:
         return self.told
 
     def tell(self, value: Any = None, error: QuorateError | None = None) -> None:
-        """The answer is there; the first one counts."""
+        """Set the answer. Only the first call counts."""
         if not self.told:
             self.told, self._value, self._error = True, value, error
 
@@ -58,7 +82,7 @@ class RigAnswer:
 
 
 class Sent(RigAnswer):
-    """A command in the line of a session."""
+    """A command in the queue of a session."""
 
     def __init__(self, client_session: RigSession, command: bytes, until: float) -> None:
         super().__init__(client_session.rig, client_session.client, until)
@@ -68,21 +92,21 @@ class Sent(RigAnswer):
 
 
 class Parked(RigAnswer):
-    """A question that waits for something to be so, or for its time to be over."""
+    """A query that waits for a condition or for its timeout."""
 
-    def __init__(self, client: FlowClient, look: Callable[[], tuple[bool, Any]], until: float) -> None:
+    def __init__(self, client: RigProcess, look: Callable[[], tuple[bool, Any]], until: float) -> None:
         super().__init__(client.rig, client, until)
         self.look = look
 
 
 @final
 class RigSession:
-    """A session, as `quorate.engine` gives it: see :class:`quorate.client.backend.Session`."""
+    """A simulated :class:`quorate.client.backend.ClientSession`."""
 
-    def __init__(self, client: FlowClient, ttl: float, label: str) -> None:
+    def __init__(self, client: RigProcess, ttl: float, label: str) -> None:
         self.rig: Final = client.rig
         self.client: Final = client
-        self.id: Final = next(client.rig._numbers)
+        self.id: Final = client.rig.next_session_id()
         self.ttl: Final = ttl
         self.state = "opening"
         self.loss: str | None = None
@@ -106,7 +130,7 @@ class RigSession:
             self.state, self.loss, self.ended = "lost", "the cluster did not open the session", True
 
     def renew(self) -> None:
-        """A renewal that was sent now is acknowledged."""
+        """Acknowledge a renewal that was sent now."""
         self.deadline = min(self.rig.now + self.ttl * (1 - MARGIN), self.most)
         if self.rig.now < self.most:
             self.expires = min(self.rig.now, self.most) + self.ttl
@@ -146,7 +170,7 @@ class RigSession:
         return self.closing
 
     def deliver(self) -> None:
-        """Applies the oldest command that is not."""
+        """Apply the oldest queued command."""
         sent = self.line.popleft()
         self.number += 1
         command = bytearray(sent.command)
@@ -159,7 +183,7 @@ class RigSession:
         self.applied.append(sent)
 
     def tell(self) -> None:
-        """Tells the oldest answer."""
+        """Deliver the oldest answer to the client."""
         sent = self.applied.popleft()
         assert sent.result is not None, "applied"
         if sent.result[1][0] == Status.SESSION_LOST:
@@ -169,7 +193,7 @@ class RigSession:
             sent.tell(sent.result)
 
     def lose(self, why: str) -> None:
-        """It is over as its client sees it."""
+        """End the session on the client's side."""
         if self.state not in ("open", "opening"):
             return
         self.state, self.loss, self.deadline = "lost", why, 0.0
@@ -177,12 +201,12 @@ class RigSession:
             outcome: QuorateError = Indeterminate("possibly applied") if sent.sent else NotHappened("not sent")
             sent.tell(error=SessionLost(f"the session was lost: {why}", outcome=outcome))
         self.applied.clear()
-        # What is on its way may come to the cluster yet, which ends the session later than its client.
+        # Commands that were sent may still arrive, because the cluster ends the session later than its client.
         self.line = deque(sent for sent in self.line if sent.sent and not self.ended)
         self.client.lane_says(self, "lost")
 
     def expire(self) -> None:
-        """Answers askers whose time is over."""
+        """Fail the requests that have timed out."""
         for sent in self.applied:
             if sent.until <= self.rig.now:
                 sent.tell(error=RequestTimeout("no answer within the timeout"))
@@ -198,7 +222,7 @@ class RigSession:
 
 
 def _encoded(result: Result) -> bytes:
-    """The binary form of a result, as the store gives it to a session."""
+    """Encode a result as the store does."""
     return (
         bytes([result.status, result.flags])
         + result.revision.to_bytes(8, "little")

@@ -10,8 +10,8 @@ cancellation at any wait. Every run is deterministic.
 
     with FlowRig() as rig:
         a, b = rig.client("a"), rig.client("b")
-        first = rig.run(permits.acquire(a, b"lock", ...), a)      # runs to its end
-        waiting = rig.spawn(permits.acquire(b, b"lock", ...), b)  # continues in rig.settle() or rig.step(choose)
+        first = rig.run(permits.acquire(options_a, 5.0), a)      # runs to its end
+        waiting = rig.spawn(permits.acquire(options_b, 5.0), b)  # continues in rig.settle() or rig.step(choose)
         rig.settle()
         waiting.cancel()
 
@@ -155,6 +155,10 @@ class FlowClient:
         self.lanes.append(session)
         return session
 
+    def spawn(self, flow: Flow[T], name: str) -> FlowTask[T]:
+        """Start a flow in this process: see :meth:`FlowRig.spawn`."""
+        return self.rig.spawn(flow, self, name)
+
     @property
     def runs(self) -> bool:
         """Whether the process runs. It may be cut off."""
@@ -256,6 +260,10 @@ class FlowRig:
         self.clients.append(client)
         return client
 
+    def next_session_id(self) -> int:
+        """Return a number that no session of this rig has yet."""
+        return next(self._numbers)
+
     def apply(self, command: bytes) -> Result:
         """Apply a command at once."""
         self.index += 1
@@ -326,12 +334,11 @@ class FlowRig:
                     (f"{client.label}: a timer fires", functools.partial(self._fire, client, timer)) for timer in due
                 ]
         for query in self._open_queries():
-            client = query.client
-            if client.cut_off:
+            if query.client.cut_off:
                 continue
             answered, value = query.look()
             if answered or self.now >= query.until:
-                actions.append((f"{client.label}: a query is answered", functools.partial(query.tell, value)))
+                actions.append((f"{query.client.label}: a query is answered", functools.partial(query.tell, value)))
         ready = [task for task in self.tasks if task.ready]
         actions += [(f"{task.client.label}: {task.name} continues", task.resume) for task in ready]
         self.tasks = [task for task in self.tasks if not task.done]

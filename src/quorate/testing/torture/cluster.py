@@ -22,7 +22,7 @@ from quorate.testing.child_process import Child
 from quorate.testing.processes import reserve_port
 from quorate.testing.torture.proxy import Network
 
-__all__ = ["Cluster", "Node"]
+__all__ = ["Cluster", "ClusterNode"]
 
 CONFIG: Final = RaftConfig(
     snapshot_log_bytes=64 << 10, compaction_tail=200, compaction_tail_bytes=64 << 10, snapshot_chunk_bytes=16 << 10
@@ -32,7 +32,7 @@ SEGMENT_BYTES: Final = 256 << 10
 START_SECONDS: Final = 60.0
 
 
-class Node:
+class ClusterNode:
     """A member, or a former one.
 
     It listens at ``own_address``. The others and the clients know it by ``proxy_address``.
@@ -77,22 +77,22 @@ class Cluster:
         self.network: Final = network
         self._environment = environment
         self._names = _names()
-        self.nodes: Final[dict[str, Node]] = {}
+        self.nodes: Final[dict[str, ClusterNode]] = {}
         """The current members, by name."""
-        self._first: list[Node] = []
-        self._former: list[Node] = []
+        self._first: list[ClusterNode] = []
+        self._former: list[ClusterNode] = []
         self._logs: list[IO[bytes]] = []
         for id in range(1, count + 1):
             node = self._make_node(id)
             self._first.append(node)
             self.nodes[node.name] = node
 
-    def _make_node(self, id: int | None = None) -> Node:
+    def _make_node(self, id: int | None = None) -> ClusterNode:
         """Return a new node. The first members have an ``id``, and one that joins later takes its id from its name."""
         name = next(self._names)
         home = self.directory / name
         home.mkdir()
-        return Node(name, member_id(name) if id is None else id, home, self.network, is_first=id is not None)
+        return ClusterNode(name, member_id(name) if id is None else id, home, self.network, is_first=id is not None)
 
     # Start and end
 
@@ -104,7 +104,7 @@ class Cluster:
             node.child.reply(START_SECONDS)
         self.wait_ready(START_SECONDS)
 
-    def start_node(self, node: Node) -> None:
+    def start_node(self, node: ClusterNode) -> None:
         """Start the process of a node. Its first reply says whether the node runs."""
         members = self._first if node.is_first else [node]
         others = [member for member in self.nodes.values() if member is not node]
@@ -125,7 +125,7 @@ class Cluster:
             errors=log,
         )
 
-    def ensure_running(self, node: Node) -> None:
+    def ensure_running(self, node: ClusterNode) -> None:
         """Resume a paused node, or start one that does not run, with its data. Raises NodeFailed if it cannot."""
         if node.child.paused:
             node.child.resume()
@@ -155,15 +155,15 @@ class Cluster:
         return f"quorate://{','.join(node.proxy_address for node in self.nodes.values())}"
 
     @property
-    def running(self) -> list[Node]:
+    def running(self) -> list[ClusterNode]:
         """The members whose processes run."""
         return [node for node in self.nodes.values() if node.running]
 
-    def status(self, node: Node, timeout: float = 5.0) -> dict[str, Any]:
+    def status(self, node: ClusterNode, timeout: float = 5.0) -> dict[str, Any]:
         """Return the status of a node. Raises NodeFailed or RequestTimeout."""
         return node.child.ask({"command": "status"}, timeout)
 
-    def leader(self) -> Node | None:
+    def leader(self) -> ClusterNode | None:
         """Return the leader of the newest term that a running node knows, or None."""
         newest_term, leader = 0, None
         for node in self.running:
@@ -190,13 +190,13 @@ class Cluster:
 
     # Members
 
-    def add(self, client: Any, seconds: float) -> Node:
+    def add(self, client: Any, seconds: float) -> ClusterNode:
         """Add a new member, and return it when it votes. Raises the errors of the client."""
         with self._joining() as node:
             client.add_member(node.name, node.proxy_address, promote=True, timeout=seconds)
         return node
 
-    def replace(self, client: Any, old: Node, seconds: float) -> Node:
+    def replace(self, client: Any, old: ClusterNode, seconds: float) -> ClusterNode:
         """Replace a member whose process has ended by a new one."""
         self._former.append(self.nodes.pop(old.name))
         with self._joining() as node:
@@ -204,14 +204,14 @@ class Cluster:
         self._delete(old)
         return node
 
-    def remove(self, client: Any, node: Node, seconds: float) -> None:
+    def remove(self, client: Any, node: ClusterNode, seconds: float) -> None:
         """Remove a member, and then end its process."""
         client.remove_member(node.name, timeout=seconds)
         self._former.append(self.nodes.pop(node.name))
         self._delete(node)
 
     @contextlib.contextmanager
-    def _joining(self) -> Iterator[Node]:
+    def _joining(self) -> Iterator[ClusterNode]:
         """Start a new node. It is a member after the block, unless the block raises."""
         node = self._make_node()
         try:
@@ -224,7 +224,7 @@ class Cluster:
             raise
         self.nodes[node.name] = node
 
-    def _delete(self, node: Node) -> None:
+    def _delete(self, node: ClusterNode) -> None:
         node.close()
         shutil.rmtree(node.data, ignore_errors=True)
 

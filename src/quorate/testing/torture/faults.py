@@ -17,7 +17,7 @@ from typing import Any, Final
 from quorate.errors import NodeFailed, QuorateError, StorageError
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture import damage
-from quorate.testing.torture.cluster import Cluster, Node
+from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.proxy import CLIENT
 from quorate.testing.torture.record import Record
 from quorate.testing.torture.schedule import ALONE, PlannedFault
@@ -104,10 +104,10 @@ class FaultInjector:
         for child in self._children:
             child.stop(kill=True)
 
-    def _record_error(self, kind: str, error: BaseException | str, node: Node | None = None) -> None:
+    def _record_error(self, kind: str, error: BaseException | str, node: ClusterNode | None = None) -> None:
         self.record.add_error(kind, error, node=node.name if node else None, log=node.log_tail() if node else "")
 
-    def _choose_victim(self, planned: PlannedFault) -> Node | None:
+    def _choose_victim(self, planned: PlannedFault) -> ClusterNode | None:
         running = self.cluster.running
         if not running:
             return None
@@ -122,7 +122,7 @@ class FaultInjector:
         with contextlib.suppress(QuorateError):
             self.cluster.wait_ready(READY_SECONDS)
 
-    def _restore(self, node: Node) -> None:
+    def _restore(self, node: ClusterNode) -> None:
         """Start a member again if its process has ended, or if the node in it has failed."""
         if self.cluster.nodes.get(node.name) is not node:
             return
@@ -138,12 +138,12 @@ class FaultInjector:
 
     # Processes
 
-    def kill(self, planned: PlannedFault, victim: Node) -> End:
+    def kill(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill a node. It starts again with the same data."""
         victim.child.stop(kill=True)
         return lambda: self._restore(victim)
 
-    def power(self, planned: PlannedFault, victim: Node) -> End:
+    def power(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill all nodes at once. In half of the cases their disks lose part of what was not synced."""
         nodes = list(self.cluster.nodes.values())
         unsynced: dict[str, Any] = {}
@@ -174,12 +174,12 @@ class FaultInjector:
 
         return end
 
-    def restart(self, planned: PlannedFault, victim: Node) -> End:
+    def restart(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Stop a node in an orderly way."""
         victim.child.stop()
         return lambda: self._restore(victim)
 
-    def rolling(self, planned: PlannedFault, victim: Node) -> End:
+    def rolling(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Restart the nodes one after the other, each after the one before has caught up."""
         for node in list(self.cluster.nodes.values()):
             node.child.stop()
@@ -187,7 +187,7 @@ class FaultInjector:
             self._wait_ready()
         return _nothing
 
-    def pause(self, planned: PlannedFault, victim: Node) -> End:
+    def pause(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Pause a node."""
         process = victim.child.process
         victim.child.pause()
@@ -198,12 +198,12 @@ class FaultInjector:
 
         return end
 
-    def gil(self, planned: PlannedFault, victim: Node) -> End:
+    def gil(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Let a node's process hold its GIL, and do not wait for the reply."""
         victim.child.send({"command": "hold_gil", "seconds": planned.seconds})
         return _nothing
 
-    def holder(self, planned: PlannedFault, victim: Node) -> End:
+    def holder(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill or pause a client that holds a lock of the workload ``locks``.
 
         If it is killed, the next client in the queue gets the lock. If it is paused for longer than its lease, the
@@ -239,20 +239,20 @@ class FaultInjector:
         self.record.reply(number, "ok", result)
         return result
 
-    def worker(self, planned: PlannedFault, victim: Node) -> End:
+    def worker(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill, stop or pause a worker of the app. Afterwards it takes over components again."""
         assert self.workers is not None, "a run without workers has no faults of this kind"
         children = self.workers.children
         return self.workers.disturb(children[int(planned.draw * len(children))], planned.details["how"])
 
-    def database(self, planned: PlannedFault, victim: Node) -> End:
+    def database(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill, stop or pause the PostgreSQL server that has the state of the app."""
         database = self.workers.database if self.workers else None
         assert database is not None, "a run without a database has no faults of this kind"
         getattr(database, planned.details["how"])()
         return database.resume if planned.details["how"] == "pause" else database.restart
 
-    def transfer(self, planned: PlannedFault, victim: Node) -> End:
+    def transfer(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Transfer the leadership to the follower that has most of the log."""
         with contextlib.suppress(QuorateError):  # during other faults this may fail
             self.client.transfer_leadership(timeout=5.0)
@@ -264,42 +264,42 @@ class FaultInjector:
         self.cluster.network.set(pairs, breaks=breaks, **fate)
         return lambda: self.cluster.network.mend(pairs, *fate)
 
-    def _cut(self, planned: PlannedFault, links: list[tuple[Node, Node]], *, both: bool = True) -> End:
+    def _cut(self, planned: PlannedFault, links: list[tuple[ClusterNode, ClusterNode]], *, both: bool = True) -> End:
         pairs = [(source.name, target.name) for source, target in links]
         if both:
             pairs += [(target, source) for source, target in pairs]
         return self._set(pairs, breaks=planned.details["breaks"], cut=True)
 
-    def _shuffled_nodes(self, planned: PlannedFault, victim: Node) -> list[Node]:
+    def _shuffled_nodes(self, planned: PlannedFault, victim: ClusterNode) -> list[ClusterNode]:
         """Return all members in an order that the seed decides, with the victim first."""
         others = [node for node in self.cluster.nodes.values() if node is not victim]
         random.Random(planned.details["seed"]).shuffle(others)
         return [victim, *others]
 
-    def partition(self, planned: PlannedFault, victim: Node) -> End:
+    def partition(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Separate a minority, with the victim, from a majority."""
         nodes = self._shuffled_nodes(planned, victim)
         size = max((len(nodes) - 1) // 2, 1)
         return self._cut(planned, [(node, other) for node in nodes[:size] for other in nodes[size:]])
 
-    def isolate(self, planned: PlannedFault, victim: Node) -> End:
+    def isolate(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Separate the victim from all others."""
         return self._cut(planned, [(victim, other) for other in self._shuffled_nodes(planned, victim)[1:]])
 
-    def one_way(self, planned: PlannedFault, victim: Node) -> End:
+    def one_way(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Drop all messages to the victim, or all messages from it."""
         others = self._shuffled_nodes(planned, victim)[1:]
         inward = planned.details["inward"]
         links = [(other, victim) if inward else (victim, other) for other in others]
         return self._cut(planned, links, both=False)
 
-    def bridge(self, planned: PlannedFault, victim: Node) -> End:
+    def bridge(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Separate two halves that the victim can still reach."""
         others = self._shuffled_nodes(planned, victim)[1:]
         half = len(others) // 2
         return self._cut(planned, [(node, other) for node in others[:half] for other in others[half:]])
 
-    def ring(self, planned: PlannedFault, victim: Node) -> End:
+    def ring(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Put the nodes in a circle where each reaches only its neighbors, which together with it are a majority."""
         nodes = self._shuffled_nodes(planned, victim)
         count = len(nodes)
@@ -318,19 +318,19 @@ class FaultInjector:
         names = [*self.cluster.nodes, *([CLIENT] if with_clients else [])]
         return [(source, target) for source in names for target in names if source != target]
 
-    def delay(self, planned: PlannedFault, victim: Node) -> End:
+    def delay(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Delay all messages."""
         pairs = self._all_pairs(with_clients=planned.details["clients"])
         return self._set(pairs, delay_ms=planned.details["delay_ms"])
 
-    def loss(self, planned: PlannedFault, victim: Node) -> End:
+    def loss(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Lose packets and reset connections everywhere, also those of clients."""
         pairs = self._all_pairs(with_clients=True)
         return self._set(pairs, loss=planned.details["loss"], resets=planned.details["resets"])
 
     # Disks
 
-    def _spoil_disk(self, victim: Node, command: str, **fields: Any) -> End:
+    def _spoil_disk(self, victim: ClusterNode, command: str, **fields: Any) -> End:
         """Make operations of the storage slow or fail in one node."""
         victim.child.ask({"command": command, **fields}, REQUEST_SECONDS)
         process = victim.child.process
@@ -343,15 +343,15 @@ class FaultInjector:
 
         return end
 
-    def slow_sync(self, planned: PlannedFault, victim: Node) -> End:
+    def slow_sync(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Make each sync of a node slow."""
         return self._spoil_disk(victim, "slow", operation="sync", seconds=planned.details["sync_seconds"])
 
-    def failing_sync(self, planned: PlannedFault, victim: Node) -> End:
+    def failing_sync(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Fail a sync with EIO. The node must stop, because the kernel may have dropped the data."""
         return self._spoil_disk(victim, "fail", operation="sync", error=errno.EIO)
 
-    def full_disk(self, planned: PlannedFault, victim: Node) -> End:
+    def full_disk(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Fill the small file system. Where there is none, a node cannot create new segments of its log."""
         node = next((node for node in self.cluster.running if node.has_small_disk), None)
         if node is None:
@@ -365,7 +365,7 @@ class FaultInjector:
 
         return end
 
-    def torn(self, planned: PlannedFault, victim: Node) -> End:
+    def torn(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill a node, and lose part of what it had written but not synced, as a power loss does."""
         victim.child.ask({"command": "hang_sync", "seconds": 30.0}, REQUEST_SECONDS)
         time.sleep(UNSYNCED_SECONDS)
@@ -374,12 +374,12 @@ class FaultInjector:
         self._tear_last_write(planned, victim, unsynced)
         return lambda: self._restore(victim)
 
-    def _tear_last_write(self, planned: PlannedFault, node: Node, unsynced: list[tuple[int, str]]) -> None:
+    def _tear_last_write(self, planned: PlannedFault, node: ClusterNode, unsynced: list[tuple[int, str]]) -> None:
         writes = [(offset, bytes.fromhex(data)) for offset, data in unsynced]
         lost = damage.tear_last_write(node.data, writes, random.Random(planned.details["seed"]))
         self.record.add("note", node=node.name, text=lost or "there was nothing unsynced")
 
-    def flip(self, planned: PlannedFault, victim: Node) -> End:
+    def flip(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Flip a bit in the log of a stopped node.
 
         The node must refuse to start and say where the damage is. Then a new member replaces it.
@@ -409,7 +409,7 @@ class FaultInjector:
 
     # Clocks and members
 
-    def clock(self, planned: PlannedFault, victim: Node) -> End:
+    def clock(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Let the wall clock of a node jump. libfaketime reads the offset from a file."""
         file = victim.home / "clock"
         file.write_text(f"{planned.details['jump_seconds']:+d}\n", encoding="ascii")
@@ -419,7 +419,7 @@ class FaultInjector:
 
         return end
 
-    def membership(self, planned: PlannedFault, victim: Node) -> End:
+    def membership(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Add a member, and then remove the victim, so that there are never fewer voters than before."""
         new_member = self.cluster.add(self.client, CHANGE_SECONDS)
         self.record.add("note", node=new_member.name, text="added")

@@ -52,7 +52,7 @@ class Fate:
 class Side(asyncio.Protocol):
     """One side of a proxied connection, with the bytes that came from it and wait to be passed to the other side."""
 
-    def __init__(self, connection: Connection, *, is_caller: bool) -> None:
+    def __init__(self, connection: ProxiedConnection, *, is_caller: bool) -> None:
         self.connection = connection
         self.is_caller = is_caller
         self.transport: asyncio.Transport | None = None
@@ -142,7 +142,7 @@ class Side(asyncio.Protocol):
             self.pump()
 
 
-class Connection:
+class ProxiedConnection:
     """A connection from a ``caller``, a member or a client, to a ``node``."""
 
     def __init__(self, proxy: Proxy, target: str) -> None:
@@ -219,7 +219,7 @@ class Proxy:
         """Where the nodes listen, by name."""
         self.fates: dict[tuple[str, str], Fate] = {}
         """By source and target."""
-        self.connections: set[Connection] = set()
+        self.connections: set[ProxiedConnection] = set()
         self.servers: list[asyncio.Server] = []
 
     async def answer(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -229,7 +229,7 @@ class Proxy:
             name = request["name"]
             self.names[request["id"]] = name
             self.addresses[name] = request["address"]
-            server = await self.loop.create_server(lambda: Connection(self, name).caller, "127.0.0.1", 0)
+            server = await self.loop.create_server(lambda: ProxiedConnection(self, name).caller, "127.0.0.1", 0)
             self.servers.append(server)
             return {"address": f"127.0.0.1:{server.sockets[0].getsockname()[1]}"}
         if command == "set":

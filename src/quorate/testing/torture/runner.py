@@ -23,7 +23,7 @@ from typing import Any, Final
 from quorate.errors import ConfigError, QuorateError
 from quorate.testing.postgres import PostgresServer
 from quorate.testing.torture import host
-from quorate.testing.torture.cluster import Cluster, Node
+from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.convergence import stored_digests
 from quorate.testing.torture.faults import FaultInjector
 from quorate.testing.torture.proxy import Network
@@ -210,7 +210,7 @@ class Run:
         self.record.add("whole")
         return True
 
-    def describe(self, node: Node) -> Any:
+    def describe(self, node: ClusterNode) -> Any:
         """Return the status of a node, or the end of its output if it does not answer."""
         try:
             return self.cluster.status(node)
@@ -273,7 +273,7 @@ class Run:
             if name not in self.watchers:
                 self.watchers[name] = _start_thread(f"watch {name}", self.watch, node)
 
-    def watch(self, node: Node) -> None:
+    def watch(self, node: ClusterNode) -> None:
         """Record each change of a node's role or term. Asks the node directly, not through the proxy."""
         from quorate.api.connect import connect
 
