@@ -294,18 +294,18 @@ node.stop()
 """
 
 
-def run_program(text: str) -> None:
+def assert_program_succeeds(text: str) -> None:
     done = subprocess.run([sys.executable, "-c", text], capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 0, done.stderr
 
 
 def test_forked_child_cannot_use_the_node() -> None:
-    run_program(FORKED)
+    assert_program_succeeds(FORKED)
 
 
 def test_interrupt_ends_every_wait(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="q-") as folder:
-        run_program(INTERRUPTED % (folder, folder))
+        assert_program_succeeds(INTERRUPTED % (folder, folder))
 
 
 def test_importing_quorate_loads_no_large_modules() -> None:
@@ -318,7 +318,7 @@ def test_importing_quorate_loads_no_large_modules() -> None:
         "quorate.ring",
         "importlib.metadata",
     )
-    run_program(
+    assert_program_succeeds(
         "import sys, quorate\n"
         f"loaded = [name for name in {large} if name in sys.modules]\n"
         "assert not loaded, loaded\n"

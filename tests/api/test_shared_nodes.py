@@ -186,6 +186,7 @@ def test_shared_node_works_in_asyncio(tmp_path: Path) -> None:
             await node.wait_ready(100)
             async with node.client() as client:
                 await client.put("k", b"v")
+                assert (await client.get("k")).value == b"v"
 
     asyncio.run(main())
 

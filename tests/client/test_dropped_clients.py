@@ -66,7 +66,7 @@ def test_dropped_client_is_collected(url: str, kind: str, use: str) -> None:
     before = resources()
     for _ in range(3):
         once()
-    until(lambda: all(now <= then for now, then in zip(resources(), before, strict=True)), 20)
+    assert until(lambda: all(now <= then for now, then in zip(resources(), before, strict=True)), 20)
 
 
 def test_dropped_asyncio_client_is_collected_while_its_loop_runs(url: str) -> None:

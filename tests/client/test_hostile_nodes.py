@@ -148,6 +148,12 @@ def test_invalid_answer_raises_a_quorate_error(node: FakeNode, result: bytes) ->
             "queue": lambda: client.queue("q").get(0.2),
             "session": lambda: client.session(),
         }
-        for call in calls.values():
-            with contextlib.suppress(QuorateError):
+        other_errors = {}
+        for name, call in calls.items():
+            try:
                 call()
+            except QuorateError:  # noqa: PERF203
+                pass
+            except Exception as error:
+                other_errors[name] = error
+        assert other_errors == {}

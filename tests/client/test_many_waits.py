@@ -67,7 +67,7 @@ def test_thousands_of_tasks_get_a_lock_in_turn(url: str) -> None:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-            async with client.lock("lock", timeout=60):
-                pass  # the cancelled tasks have left the queue
+            async with client.lock("lock", timeout=60) as last:
+                assert await last.waiters() == [], "canceled tasks are still in the queue"
 
     asyncio.run(body())

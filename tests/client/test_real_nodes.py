@@ -87,7 +87,7 @@ class PlainIncrements:
         except NotHappened:
             self.not_happened += 1
 
-    def check(self) -> None:
+    def assert_total_is_right(self) -> None:
         assert self.done <= read_value(self.remote, self.key) - self.begin <= self.done + self.unknown
 
 
@@ -106,7 +106,7 @@ class SessionIncrements:
         self.last += 1
         assert Result.decode(result).number == self.last
 
-    def check(self) -> None:
+    def assert_total_is_right(self) -> None:
         assert read_value(self.remote, self.key) == self.last
 
 
@@ -147,8 +147,8 @@ def test_requests_continue_when_the_leader_is_killed(cluster: ProcessCluster, re
             wait_for_progress(in_session)
             cluster.restart(leader)
             cluster.wait_ready(LONG)
-    plain.check()
-    in_session.check()
+    plain.assert_total_is_right()
+    in_session.assert_total_is_right()
     in_session.client_session.close().wait()
 
 
@@ -162,8 +162,8 @@ def test_requests_continue_when_the_leader_is_paused(cluster: ProcessCluster, re
             wait_for_progress(in_session)
             cluster.resume(leader)
             cluster.wait_ready(LONG)
-    plain.check()
-    in_session.check()
+    plain.assert_total_is_right()
+    in_session.assert_total_is_right()
 
 
 @pytest.mark.slow
@@ -175,7 +175,7 @@ def test_rolling_restart_fails_no_request_of_a_session(cluster: ProcessCluster, 
             cluster.stop_node(name)
             cluster.restart(name)
             cluster.wait_ready(LONG)
-    in_session.check()
+    in_session.assert_total_is_right()
 
 
 @pytest.mark.slow
@@ -207,7 +207,7 @@ def test_client_learns_the_cluster_from_one_address(cluster: ProcessCluster) -> 
         in_session = SessionIncrements(remote, "one")
         with load(in_session, Reads(in_session)):
             wait_for_progress(in_session)
-        in_session.check()
+        in_session.assert_total_is_right()
         cluster.restart(given)
         cluster.wait_ready(LONG)
 

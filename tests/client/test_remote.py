@@ -566,7 +566,7 @@ def test_many_clients_leave_no_descriptors(nodes: list[FakeNode]) -> None:
         del remote
     for node in nodes:
         node.cut()
-    until(lambda: len(os.listdir("/proc/self/fd")) <= before, LONG)
+    assert until(lambda: len(os.listdir("/proc/self/fd")) <= before, LONG)
 
 
 def test_forked_child_cannot_use_the_client(nodes: list[FakeNode], remote: NativeClient) -> None:

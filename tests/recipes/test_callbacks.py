@@ -67,6 +67,7 @@ def test_state_and_session_callbacks_run_while_others_block(blocking_callback: C
         session.on_lost(lambda: lost.append("lost"))
         node.stop()
         until(lambda: lost and State.LOST in states, 10)
+        assert lost == ["lost"]
 
 
 def test_changes_of_a_ring_are_reported_in_order_while_others_block(
@@ -145,5 +146,6 @@ def test_coroutine_functions_are_awaited_as_callbacks() -> None:
         while not {"session", State.LOST} <= set(reported):
             await asyncio.sleep(0.001)
         await client.close()
+        assert (reported.count("session"), reported.count(State.LOST)) == (1, 1)
 
     asyncio.run(asyncio.wait_for(test(), 30))

@@ -318,5 +318,5 @@ def test_weighted_histories(first: int) -> None:
 
 @pytest.mark.long
 def test_many_weighted_histories() -> None:
-    for seed in range(1000, 1800):
-        run_weighted(seed)
+    grants = [run_weighted(seed) for seed in range(1000, 1800)]
+    assert sum(grants) > 1600

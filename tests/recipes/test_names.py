@@ -72,6 +72,7 @@ def test_withdrawal_ends_with_the_session() -> None:
         take_back(client, lane, [], [commands.do_delete(b"k")])
         rig.drive(lambda: not answers, 10.0)
         rig.settle()
+        assert all(task.done for task in rig.tasks), "the withdrawal is still being retried"
 
 
 USES: dict[str, Callable[[quorate.Client], Any]] = {

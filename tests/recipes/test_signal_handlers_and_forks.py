@@ -18,7 +18,7 @@ import pytest
 import quorate
 from quorate import op
 from quorate.errors import QuorateError, Rejected
-from recipes.waiting import ThreadCall
+from recipes.waiting import ThreadCall, until
 
 STRIDE = int(os.environ.get("QUORATE_REENTRY_STRIDE", "53"))
 """The distance between the lines at which work is interrupted."""
@@ -72,7 +72,7 @@ WORK: dict[str, Callable[[quorate.Client], Any]] = {
 }
 
 
-def interrupt_everywhere(
+def assert_no_interruption_blocks(
     node: quorate.Node, work: Callable[[quorate.Client], Any], handler: Callable[[quorate.Client], Any]
 ) -> None:
     """Interrupt the work at many lines, each time with a new client."""
@@ -88,7 +88,7 @@ def interrupt_everywhere(
 
 @pytest.mark.parametrize("work", WORK)
 def test_handler_can_close_the_client_at_any_line(one_node: quorate.Node, work: str) -> None:
-    interrupt_everywhere(one_node, WORK[work], lambda client: client.close())
+    assert_no_interruption_blocks(one_node, WORK[work], lambda client: client.close())
 
 
 @pytest.mark.parametrize("work", WORK)
@@ -100,7 +100,7 @@ def test_handler_can_use_the_client_at_any_line(one_node: quorate.Node, work: st
                 enter_and_leave(handle)
             client.on_state(lambda state: None)()
 
-    interrupt_everywhere(one_node, WORK[work], handler)
+    assert_no_interruption_blocks(one_node, WORK[work], handler)
 
 
 def test_handler_can_release_a_lock_during_its_release(one_node: quorate.Node) -> None:
@@ -156,14 +156,18 @@ def test_live_ring_can_be_collected_at_any_line(one_node: quorate.Node) -> None:
         def handler() -> None:
             gc.collect()
 
+        followers = []
         at = 1
         reached = True
         while reached:
             cycle: list[Any] = [client.ring("r")]
+            followers.append(cycle[0]._follower)
             cycle.append(cycle)
             del cycle
             reached = interrupted(lambda: enter_and_leave(client.lock("x")), handler, at)
             at += 3 * STRIDE
+        gc.collect()
+        assert until(lambda: all(follower.closed for follower in followers))
 
 
 CHILD_USES: dict[str, Callable[[quorate.Client, Any], Any]] = {
