@@ -78,7 +78,7 @@ cdef enum: # RequestKind
     REQUEST_TRANSFER = 10
     # From here on, they never leave the process: requests of Python threads to a client session.
     REQUEST_SESSION_OPEN = 200     # answered with the result of opening it
-    REQUEST_SESSION_COMMAND = 201  # tag: how many bytes of its result the cluster may retain
+    REQUEST_SESSION_COMMAND = 201  # tag: how many bytes of its result the cluster may retain, and TAG_LINGERS
     REQUEST_SESSION_BATCH = 202    # a CommandBatch
     REQUEST_SESSION_CLOSE = 203    # answered when the session has ended
     REQUEST_SESSION_LIMIT = 204    # the time limit has changed; there is no answer
@@ -440,6 +440,7 @@ cdef cppclass NativeSession:
     uint64_t expiry_at        # no command expires earlier
     uint64_t renew_at         # key in ClientSessions.renewals; 0: none
     uint64_t timer_at         # key in ClientSessions.timers; 0: none
+    uint64_t linger_until     # when a command that waits for another one is sent alone; 0: none waits
 
 ctypedef pair[uint64_t, SessionPointer] SessionTimer
 

@@ -131,6 +131,17 @@ cdef class PendingReplies(PendingReply):
 # The class
 
 
+cdef PendingReply submit_command(ClientSession session, bytes data, double timeout, uint64_t flags):
+    cdef uint32_t weight = 0
+    cdef buffer *copy
+    cdef Request *request
+    session.check_process()
+    copy = copy_command(data, &weight)
+    request = session_request(session.native, REQUEST_SESSION_COMMAND, copy, timeout)
+    request.tag = weight | flags
+    return session.send(request, timeout)
+
+
 cdef ClientSession client_session_open(
     object engine, mailbox *mail, poller *poll, const int *ended, object describe, double ttl, bytes label,
     object margin, double timeout, uint64_t process_mark,
@@ -229,14 +240,11 @@ cdef class ClientSession:
         SessionLost, whose ``outcome`` says whether the command may have been applied; RequestTimeout if that is unknown; or
         NotHappened. Raises InvalidArgument for an invalid command, and Overloaded.
         """
-        cdef uint32_t weight = 0
-        cdef buffer *copy
-        cdef Request *request
-        self.check_process()
-        copy = copy_command(data, &weight)
-        request = session_request(self.native, REQUEST_SESSION_COMMAND, copy, timeout)
-        request.tag = weight
-        return self.send(request, timeout)
+        return submit_command(self, data, timeout, 0)
+
+    def submit_lingering(self, bytes data not None, double timeout):
+        """Like :meth:`submit`, but wait about a millisecond for the next command of the session, so that both share a commit."""
+        return submit_command(self, data, timeout, TAG_LINGERS)
 
     def submit_many(self, list commands not None, double timeout):
         """Submit commands in one call. They are applied in order, but not as one transaction. Returns PendingReplies."""

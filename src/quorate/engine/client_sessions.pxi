@@ -180,6 +180,7 @@ cdef int send_all(
     ClientSessions *sessions, NativeSession *session, SessionDriver *driver, uint64_t now
 ) except -1 nogil:
     """Send everything that a session has to send. Returns 0 if the driver has no room for it."""
+    session.linger_until = 0
     if session.pause_us:
         # Random, so that not all sessions return at the same moment.
         sessions.random ^= sessions.random << 13

@@ -26,6 +26,8 @@ cdef enum:
 cdef uint64_t PAUSE_MIN_US = 1000
 cdef uint64_t PAUSE_MAX_US = 50000
 cdef uint64_t PAUSE_OVERLOAD_US = 100000  # the longest pause after a refusal for lack of room
+cdef uint64_t LINGER_US = 500             # how long a lingering command waits for the next one; pollers round it up to 1 ms
+cdef uint64_t TAG_LINGERS = 0x100000000   # in the tag of a REQUEST_SESSION_COMMAND, above its weight
 
 
 cdef inline bint is_proven(uint8_t outcome) noexcept nogil:
@@ -303,7 +305,10 @@ cdef int window_add(ClientSessions *sessions, NativeSession *session, Request *r
     if request.expires_at < session.expiry_at:
         session.expiry_at = request.expires_at
         set_timer(sessions, session, session.expiry_at)
-    if session.retry_at == 0:
+    if request.kind == REQUEST_SESSION_COMMAND and request.tag & TAG_LINGERS and not session.linger_until:
+        session.linger_until = clock_microseconds() + LINGER_US
+        set_timer(sessions, session, session.linger_until)
+    elif session.retry_at == 0:
         mark_ready(sessions, session)
     return 0
 

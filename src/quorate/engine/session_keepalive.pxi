@@ -256,6 +256,9 @@ cdef int client_session_timer(ClientSessions *sessions, NativeSession *session, 
     if session.retry_at and now >= session.retry_at:
         session.retry_at = 0
         mark_ready(sessions, session)
+    if session.linger_until and now >= session.linger_until:
+        session.linger_until = 0
+        mark_ready(sessions, session)
     if session.is_closing:
         mark_ready(sessions, session)
     client_session_schedule(sessions, session, now)
@@ -275,5 +278,7 @@ cdef void client_session_schedule(ClientSessions *sessions, NativeSession *sessi
         at = min(at, session.open_sent_at + session.ttl_us)
     if session.retry_at:
         at = min(at, session.retry_at)
+    if session.linger_until:
+        at = min(at, session.linger_until)
     # Never now: client_sessions_run processes all timers that are due, and has to come to an end.
     set_timer(sessions, session, max(at, now + 1000) if at != NEVER else NEVER)
