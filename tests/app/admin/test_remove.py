@@ -4,9 +4,9 @@ import pytest
 
 import quorate
 import quorate.app as q
-from admin import bank
-from admin.bank import Account
-from admin.conftest import on_every_store
+from app.admin import bank
+from app.admin.bank import Account
+from app.admin.conftest import on_every_store
 from cli.running import until
 from quorate.app.admin.removal import Removal
 from quorate.app.sync import SyncRunning

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from click.testing import CliRunner
 
-from admin import bank
+from app.admin import bank
 from app.conftest import address, url
 from postgres.conftest import cluster, installed
 from quorate.app.hosting import agenda, outbox

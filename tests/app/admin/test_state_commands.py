@@ -10,16 +10,16 @@ import msgspec
 import pytest
 
 import quorate
-from admin import bank
-from admin.bank import Account, Card
-from admin.conftest import on_every_store
+from app.admin import bank
+from app.admin.bank import Account, Card
+from app.admin.conftest import on_every_store
 from cli.running import PATIENCE, until
 from quorate.app import running
 from quorate.app.admin.values import from_json, to_json
 from quorate.app.hosting import agenda
 from quorate.app.sync import SyncRunning
 
-CALL = "call admin.bank:app"
+CALL = "call app.admin.bank:app"
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 import quorate
-from admin import bank
-from admin.bank import Account
-from admin.conftest import Shell, on_every_store
+from app.admin import bank
+from app.admin.bank import Account
+from app.admin.conftest import Shell, on_every_store
 from cli.running import PATIENCE, Command, invoke, until
 from quorate import aio
 from quorate.app.hosting import traffic
@@ -115,7 +115,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
 
         act(http, "/jobs", "Run now")
         until(lambda: "interest done" in words(http.get("/jobs")))
-        [job] = shell.json("jobs admin.bank:app")["jobs"]
+        [job] = shell.json("jobs app.admin.bank:app")["jobs"]
         for expected in (job["description"], job["next"], job["runs"][0]["id"]):
             assert expected in words(http.get("/jobs"))
 

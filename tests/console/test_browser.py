@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from admin.conftest import Shell
+from app.admin import bank
+from app.admin.conftest import Shell
 from cli.running import PATIENCE, Command, invoke, until
 from quorate.testing import ProcessCluster
 
@@ -30,7 +31,7 @@ def page():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_pages_follow_kills_and_agree_with_the_commands(page):
-    problems, requests, here = [], [], Path(__file__).parent
+    problems, requests, here = [], [], Path(bank.__file__).parent
     page.on("pageerror", lambda error: problems.append(error))
     page.on("console", lambda message: "Content Security" in message.text and problems.append(message.text))
     page.on("request", lambda request: requests.append(request.url))

@@ -1,4 +1,4 @@
-"""The app that the tests of this folder operate."""
+"""The app that the tests of the commands and of the console operate."""
 
 import asyncio
 import threading
