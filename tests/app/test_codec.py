@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterable
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -21,6 +21,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
+from typing_extensions import TypeAliasType
 
 import quorate
 import quorate.app as q
@@ -138,7 +139,13 @@ MODELS = [
 
 @pytest.mark.parametrize(
     ("annotation", "value"),
-    [*((type(value), value) for value in MODELS), (list[Cat | Dog], [Dog(), Cat()]), (Price | int, 3)],
+    [
+        *((type(value), value) for value in MODELS),
+        (list[Cat | Dog], [Dog(), Cat()]),
+        (Price | int, 3),
+        (list[TypeAliasType("Pet", Cat | Dog)], [Dog(), Cat()]),  # type Pet = Cat | Dog
+        (pydantic.JsonValue, {"a": [1, None]}),  # an alias that refers to itself
+    ],
 )
 def test_value_arrives_whole(annotation, value):
     codec = Codec()
@@ -174,6 +181,12 @@ def test_model_has_the_bytes_of_its_dataclass_twin():
 def test_encoding_cannot_be_replaced(cls):
     with pytest.raises(ConfigError, match="has an encoding already"):
         app.codec(cls, encode=str, decode=cls)
+
+
+@pytest.mark.parametrize("cls", [Counter, *(type("Own", (base,), {}) for base in (list, tuple, set, frozenset, UUID))])
+def test_converter_that_encoding_would_bypass_is_refused(cls):
+    with pytest.raises(ConfigError, match="is always encoded as its base class"):
+        Codec().register(cls, str, cls)
 
 
 def test_digest_tells_secrets_and_tags_apart():

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
+import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, final, get_args, get_origin
 
@@ -24,6 +25,8 @@ ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 """What encoding raises. Decoding raises ``msgspec.DecodeError``."""
 
 _SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, type(None)})
+_ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
+"""msgspec never asks how to encode a subclass of these, but it does ask how to decode one."""
 
 
 class _Converter(NamedTuple):
@@ -57,6 +60,12 @@ class Codec:
             raise ConfigError(f"invalid codec for {cls!r}: expected a class and two functions")
         if cls in self._converters or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
             raise ConfigError(f"{cls.__name__} has an encoding already: remove this call of app.codec()")
+        if issubclass(cls, _ENCODED_WITH_SUBCLASSES):
+            base = next(base.__name__ for base in _ENCODED_WITH_SUBCLASSES if issubclass(cls, base))
+            raise ConfigError(
+                f"{cls.__name__} is always encoded as its base class {base}, so app.codec() cannot convert it: "
+                f"annotate such values as {base}, or wrap them in another class"
+            )
         self._converters[cls] = _Converter(encode, decode)
 
     def check(self, annotation: Any) -> None:
@@ -193,10 +202,13 @@ def _accepts_plain_data(cls: type) -> bool:
         return False
 
 
-def _named_classes(annotation: Any) -> Iterator[Any]:
-    yield get_origin(annotation) or annotation
+def _named_classes(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
+    """Yield what an annotation names, also through ``type X = ...``. ``aliases`` are those on the way here."""
+    yield (origin := get_origin(annotation) or annotation)
+    if type(origin).__name__ == "TypeAliasType" and origin not in aliases:  # typing_extensions has its own class
+        yield from _named_classes(origin.__value__, (*aliases, origin))
     for argument in get_args(annotation):
-        yield from _named_classes(argument)
+        yield from _named_classes(argument, aliases)
 
 
 def _fields_of(value: Any) -> dict[Any, Any] | None:
