@@ -36,12 +36,28 @@ class NoFile(OSError):
     pass
 
 
+class Gone(LookupError):
+    def __new__(cls, *, days: tuple[int, ...]):
+        return super().__new__(cls)
+
+    def __init__(self, *, days: tuple[int, ...]) -> None:
+        self.days = days
+
+
+@dataclasses.dataclass(frozen=True)
+class Day:
+    number: int
+
+
 ERRORS = {
     "low": lambda: TooLow(Bid(cents=5), step=Decimal("0.5")),
     "far": lambda: FarTooLow(Bid(cents=5), step=Decimal("0.5")),
     "closed": lambda: Closed((6, 7)),
     "file": lambda: NoFile(2, "missing", "a.txt"),
+    "gone": lambda: Gone(days=(1,)),
     "opaque": lambda: Closed(object()),
+    "huge": lambda: Closed([bytes(5_000_000)]),
+    "unreadable": lambda: Closed({Day(6): "Saturday"}),
     "bug": lambda: KeyError("bug"),
 }
 
@@ -67,13 +83,13 @@ def version(*errors):
     return app, Chain
 
 
-app, Chain = version(TooLow, Closed, NoFile)
+app, Chain = version(TooLow, Closed, NoFile, Gone)
 
 
 @pytest.mark.parametrize("depth", [0, 2])
 def test_declared_error_arrives_with_its_attributes_and_is_not_logged(depth, caplog):
     async def scenario():
-        for name, cls in ("low", TooLow), ("far", TooLow), ("closed", Closed), ("file", NoFile):
+        for name, cls in ("low", TooLow), ("far", TooLow), ("closed", Closed), ("file", NoFile), ("gone", Gone):
             with pytest.raises(cls) as caught:
                 await Chain.at(depth).fail(name)
             assert str(caught.value) == str(ERRORS[name]())
@@ -96,10 +112,13 @@ async def test_caller_without_the_class_gets_call_failed_with_the_original():
             assert (caught.value.original.type, caught.value.original.text) == (original, str(ERRORS[name]()))
 
 
-def test_error_that_cannot_be_encoded_becomes_call_failed(caplog):
+@pytest.mark.parametrize(
+    ("name", "reason"), [("opaque", "cannot be encoded"), ("huge", "take 10,000,"), ("unreadable", "cannot be restored")]
+)
+def test_error_whose_attributes_cannot_travel_becomes_call_failed(name, reason, caplog):
     with pytest.raises(CallFailed, match="raised Closed"):
-        play(app, lambda: Chain.at(0).fail("opaque"))
-    assert "its attributes cannot be encoded" in caplog.text
+        play(app, lambda: Chain.at(0).fail(name))
+    assert f"Closed arrives as CallFailed, because its attributes {reason}" in caplog.text
 
 
 @pytest.mark.parametrize("cls", [int, SystemExit, quorate.Moved, type("TooLow", (Exception,), {})])

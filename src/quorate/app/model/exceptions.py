@@ -9,14 +9,18 @@ import math
 import signal
 import threading
 import time
-from typing import Any, final, get_type_hints
+from typing import Any, Final, final, get_type_hints
 
 import msgspec
 
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
 from quorate.errors import CallFailed, ConfigError, QuorateError
+from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = ["Exceptions", "is_outage"]
+
+DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
+"""The attributes of a declared exception share one answer with its texts, and with those of a nested call."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -76,10 +80,14 @@ class Exceptions:
         slots = [member.__name__ for member in members if _is_slot(member, error)]
         attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
         try:
-            return self._codec.encode((names, error.args, attributes))
+            data = self._codec.encode((names, error.args, attributes))
         except ENCODING_ERRORS as problem:
-            _log.warning("%s arrives as CallFailed, because its attributes cannot be encoded: %s", names[0], problem)
+            _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
             return b""
+        if len(data) > DECLARED_BYTES_MAX:
+            _warn_of_attributes(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
+            return b""
+        return data
 
     def restore(self, failure: CallFailed) -> Exception | None:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
@@ -91,7 +99,18 @@ class Exceptions:
         cls = next((self._classes[name] for name in names if name in self._classes), None)
         if cls is None:
             return None
-        error, types = cls.__new__(cls), _attribute_types(cls)
+        try:
+            return self._build(cls, args, attributes)
+        except (msgspec.DecodeError, TypeError, AttributeError) as problem:  # it must not hide the failure of the call
+            _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
+            return None
+
+    def _build(self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw]) -> Exception:
+        base: Any = cls
+        while inspect.isfunction(base.__new__):  # one that is written in Python may need arguments
+            base = base.__base__
+        error: Exception = base.__new__(cls)
+        types = _attribute_types(cls)
         values: dict[bytes, Any] = {}
         for name, data in attributes.items():
             try:
@@ -104,6 +123,10 @@ class Exceptions:
         arguments = [values[data] if data in values else self._codec.decode(data) for data in map(bytes, args)]
         object.__setattr__(error, "args", tuple(arguments))
         return error
+
+
+def _warn_of_attributes(name: str, problem: str) -> None:
+    _log.warning("%s arrives as CallFailed, because its attributes %s", name, problem)
 
 
 def _is_slot(member: Any, error: BaseException) -> bool:
