@@ -186,6 +186,26 @@ async def test_one_trace_leads_from_a_request_through_calls_commits_and_a_messag
     }
 
 
+def test_method_reads_full_headers_beside_those_of_a_trace():
+    from opentelemetry.sdk.trace import TracerProvider
+
+    app, provider = q.App("traced"), TracerProvider()
+    app.enable_tracing(provider)
+
+    @app.singleton
+    class Mirror(q.Component[None]):
+        @q.read
+        async def names(self) -> list[str]:
+            with q.headers() as headers:
+                return sorted(headers)
+
+    async def scenario():
+        with provider.get_tracer("test").start_as_current_span("request"), q.headers(a="x" * 8191):
+            return await Mirror.at(timeout=60).names()
+
+    assert play(app, scenario) == ["a", "traceparent"]
+
+
 @in_event_loop
 async def test_metrics_describe_a_worker_without_its_keys():
     (app, account), registry = bank(), CollectorRegistry(auto_describe=True)

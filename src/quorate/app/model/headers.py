@@ -31,7 +31,8 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
     """
     merged = {**(current_headers.get() or {}), **values}
     size = sum(_size(name, value) for name, value in merged.items())
-    if size > HEADER_BYTES_MAX or len(merged) > HEADERS_MAX:
+    is_too_large = size > HEADER_BYTES_MAX or len(merged) > HEADERS_MAX
+    if values and is_too_large:  # reading never fails, although a trace may have added to full headers
         raise LimitExceeded(
             f"the headers are too large ({len(merged)} with {size} bytes): at most {HEADERS_MAX} with "
             f"{HEADER_BYTES_MAX} bytes fit; pass large values as arguments"
