@@ -120,6 +120,26 @@ async def test_fakes_replace_the_lifespan(lifespan, expected):
     assert events == expected
 
 
+@pytest.mark.parametrize("provided", [{"pool": FIRST}, {Pool: FIRST}, [FIRST]])
+@pytest.mark.parametrize("yielded", [{"pool": SECOND}, {Pool: SECOND}, [SECOND]])
+@in_event_loop
+async def test_provided_resource_takes_precedence_over_a_lifespan(provided, yielded):
+    app, used = q.App("precedence"), []
+
+    @app.lifespan
+    def resources():
+        yield yielded
+
+    @app.on("news")
+    async def hear(text: str, pool: Pool) -> None:
+        used.append(pool)
+
+    async with run_app(app, provide=provided, lifespan=True) as rig:
+        await app.broadcast("news", "")
+        await rig.settle()
+    assert used == [FIRST]
+
+
 def test_failing_lifespan_closes_the_others_and_the_next_start_works():
     (app, events), errors = app_with_lifespan(), [OSError("no database")]
 

@@ -46,17 +46,16 @@ class _Need(NamedTuple):
 
 
 @final
-class Resources:
-    """The resources of one worker."""
+class _Supply:
+    """Resources by name, by class, and in a list. Those that were added earlier take precedence."""
 
     def __init__(self) -> None:
-        self._keyed: dict[str | type, object] = {}
+        self.keyed: dict[str | type, object] = {}
         self._listed: list[object] = []
 
-    def add(self, provided: Provided, source: str = "provide=") -> None:
-        """Add resources. Those that were added earlier take precedence."""
+    def add(self, provided: Provided, source: str) -> None:
         if isinstance(provided, Mapping) and all(isinstance(key, (str, type)) for key in provided):
-            self._keyed = {**provided, **self._keyed}
+            self.keyed = {**provided, **self.keyed}
         elif isinstance(provided, Iterable) and not isinstance(provided, (str, bytes, Mapping)):
             self._listed += provided
         else:
@@ -64,6 +63,30 @@ class Resources:
                 f"invalid resources of type {type(provided).__name__} from {source}: expected a dict by name, such as "
                 "{'pool': pool}, or a list"
             )
+
+    def of_class(self, cls: type | None) -> list[object]:
+        if cls is None:
+            return []
+        if cls in self.keyed:
+            return [self.keyed[cls]]
+        return [resource for resource in self._listed if _is_instance(resource, cls)]
+
+
+@final
+class Resources:
+    """The resources of one worker. Whatever ``provide=`` can fill is not taken from a lifespan."""
+
+    def __init__(self) -> None:
+        self._provided = _Supply()
+        self._yielded = _Supply()
+
+    def add(self, provided: Provided) -> None:
+        """Add the resources of ``provide=``."""
+        self._provided.add(provided, "provide=")
+
+    def add_yielded(self, yielded: Provided, source: str) -> None:
+        """Add the resources of a lifespan."""
+        self._yielded.add(yielded, source)
 
     def for_component(self, cls: type[Component[Any]]) -> dict[str, object]:
         """Return the resources for the annotated attributes of a class. Raises ConfigError."""
@@ -83,9 +106,10 @@ class Resources:
         selected: dict[str, object] = {}
         first_names: dict[type, str] = {}
         for name, cls, is_required in needs:
-            if name in self._keyed:
-                selected[name] = self._keyed[name]
-            elif cls is not None and (candidates := self._candidates(cls)):
+            supply = self._provided if name in self._provided.keyed or self._provided.of_class(cls) else self._yielded
+            if name in supply.keyed:
+                selected[name] = supply.keyed[name]
+            elif cls is not None and (candidates := supply.of_class(cls)):
                 selected[name] = candidates[0]
                 first = first_names.setdefault(cls, name) if is_required else name
                 if first != name:
@@ -94,18 +118,13 @@ class Resources:
                         prefix, first, name, cls.__name__, first, name,
                     )  # fmt: skip
             elif is_required:
-                names = ", ".join(key for key in self._keyed if isinstance(key, str))
+                names = ", ".join(key for key in self._provided.keyed | self._yielded.keyed if isinstance(key, str))
                 raise ConfigError(
                     f"{prefix}{name} needs a {'resource' if cls is None else cls.__name__}, and none was provided"
                     f"{names and f' under that name (there are: {names})'}: yield {{{name!r}: ...}} from an "
                     "@app.lifespan, or pass that as app.run(provide=...)"
                 )
         return selected
-
-    def _candidates(self, cls: type) -> list[object]:
-        if cls in self._keyed:
-            return [self._keyed[cls]]
-        return [resource for resource in self._listed if _is_instance(resource, cls)]
 
 
 @final
@@ -136,7 +155,7 @@ class Lifespan:
             provided = await own.enter_async_context(manager) if is_async else own.enter_context(manager)
         stack.push_async_callback(close)
         if provided is not None:
-            resources.add(provided, self._shown)
+            resources.add_yielded(provided, self._shown)
 
     @contextlib.contextmanager
     def _explained(self, when: str) -> Iterator[None]:
