@@ -6,6 +6,7 @@ The child of a fork has neither that thread nor connections of its own, so it co
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import dataclasses
 import os
 import threading
@@ -15,11 +16,15 @@ from typing import Any, Final, TypeVar, final
 
 from quorate.app.calling.reference import Reference
 from quorate.app.running import Running
-from quorate.errors import ConfigError
+from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["SyncRunning"]
 
 T = TypeVar("T")
+
+UNWIND_SECONDS: Final = 5.0
+"""How long closing waits for cancelled code, which may ignore its cancellation."""
+NOT_CONNECTED: Final = "the app is not connected: call components inside `with app.connect_sync(...) as running`"
 
 _inherited: Final[list[_Connection]] = []
 """Never freed: their finalizers would remove sockets from the selector that this process shares with its parent."""
@@ -59,7 +64,7 @@ class SyncRunning:
         return connection.run(call)
 
     def close(self) -> None:
-        """Disconnect this process. A second call does nothing."""
+        """Disconnect this process, and end the calls of its other threads. A second call does nothing."""
         with self._lock():
             connection, self._connection = self._connection, None
         if connection is not None:
@@ -71,9 +76,7 @@ class SyncRunning:
     def _current(self) -> _Connection:
         connection = self._connection
         if connection is None:
-            raise ConfigError(
-                "the app is not connected: call components inside `with app.connect_sync(...) as running`"
-            )
+            raise ConfigError(NOT_CONNECTED)
         return connection if connection.running.process == os.getpid() else self.open()._current()
 
     def _reconnect(self) -> Running:
@@ -96,6 +99,9 @@ class _Connection:
         self.running = running
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="quorate.app", daemon=True)
+        self._submitting = threading.Lock()
+        """Keeps a call from reaching the loop after it has stopped, where its thread would wait forever."""
+        self._is_stopping = False
         self._thread.start()
         try:
             self.run(running.__aenter__())
@@ -104,9 +110,19 @@ class _Connection:
             raise
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
-        future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        with self._submitting:
+            if self._is_stopping:
+                call.close()
+                raise ConfigError(NOT_CONNECTED)
+            future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
             return future.result()
+        except concurrent.futures.CancelledError:
+            if self._is_stopping:
+                raise ConnectionLost(
+                    "the connection to the app was closed during this call; it may have happened"
+                ) from None
+            raise
         except BaseException:  # Ctrl-C ends the call too
             future.cancel()
             raise
@@ -122,9 +138,22 @@ class _Connection:
             self._stop()
 
     def _stop(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
+        with self._submitting:
+            self._is_stopping = True
+        try:
+            asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self._loop).result()
+        finally:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+
+
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks, timeout=UNWIND_SECONDS)
 
 
 @final

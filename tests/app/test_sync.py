@@ -1,0 +1,53 @@
+"""`app.connect_sync()`: what threads see when the connection is closed under them."""
+
+import asyncio
+import threading
+from concurrent.futures import Future
+
+import pytest
+
+import quorate.app as q
+from cli.running import PATIENCE
+from quorate import ConfigError, Indeterminate
+
+app = q.App("threads")
+
+
+def in_daemon_thread(function):
+    """A thread of a pool that hangs would keep the test run from ending."""
+    outcome = Future()
+
+    def run():
+        try:
+            outcome.set_result(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return outcome
+
+
+def test_close_ends_the_calls_of_other_threads(url):
+    started, unwound = threading.Event(), threading.Event()
+
+    async def poll():
+        started.set()
+        try:
+            await asyncio.Future()
+        finally:
+            await asyncio.sleep(0)
+            unwound.set()
+
+    with app.connect_sync(url) as running:
+        outcome = in_daemon_thread(lambda: running.call(poll()))
+        assert started.wait(PATIENCE)
+    assert unwound.is_set()
+    with pytest.raises(Indeterminate, match="was closed"):
+        outcome.result(PATIENCE)
+
+
+def test_call_that_loses_the_race_with_close_is_refused(url):
+    with app.connect_sync(url) as running:
+        connection = running._current()  # as another thread has just done
+    with pytest.raises(ConfigError, match="not connected"):
+        connection.run(asyncio.sleep(0))
