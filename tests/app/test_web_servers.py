@@ -91,4 +91,5 @@ def test_auction_takes_bids_and_sends_events(url, tmp_path):
 def test_auction_passes_strict_type_checks(tmp_path):
     pytest.importorskip("mypy")
     options = ["--strict", "--config-file=", f"--cache-dir={tmp_path}"]
-    subprocess.run([sys.executable, "-m", "mypy", *options, "."], cwd=AUCTION, check=True)
+    result = subprocess.run([sys.executable, "-m", "mypy", *options, "."], cwd=AUCTION, capture_output=True, text=True)
+    assert "Success: no issues found in 3 source files" in result.stdout, result.stdout + result.stderr

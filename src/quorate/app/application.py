@@ -123,7 +123,7 @@ class App:
         slots.
 
         * ``name``: the name under which state is stored and calls are sent; by default that of the class.
-        * ``slots``: a few times the highest number of workers that you expect. It cannot be changed later.
+        * ``slots``: a few times the highest number of workers that you expect. Only ``quorate app migrate`` changes it.
         * ``passivate``: seconds after which an idle key is deactivated.
         * ``state``: "store" keeps ``self.state`` in the app's store, and "memory" in the worker; "own" has none.
         * ``max_active``: how many keys one worker keeps active. Beyond it, the keys that are idle for longest are

@@ -3,9 +3,8 @@ react."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from quorate.aio import Client
+from quorate.app.admin.connection import listed
 from quorate.app.placement.table import CORDONS, DRAINS, PLANS, Table
 from quorate.errors import InvalidArgument, Rejected
 
@@ -18,7 +17,7 @@ async def drain(client: Client, table: Table, worker: str, *, undo: bool = False
     This applies to the name, also after a restart of the worker. Raises InvalidArgument if there is no such worker.
     """
     if not undo and worker not in table.workers:
-        raise InvalidArgument(f"there is no worker {worker!r}; there are: {_listed(table.workers)}")
+        raise InvalidArgument(f"there is no worker {worker!r}; there are: {listed(table.workers)}")
     await _mark(client, DRAINS + worker, undo)
 
 
@@ -27,7 +26,7 @@ async def cordon(client: Client, table: Table, node: str, *, undo: bool = False)
     node."""
     nodes = {worker.node for worker in table.workers.values()}
     if not undo and node not in nodes:
-        raise InvalidArgument(f"no worker runs on a node {node!r}; there are: {_listed(nodes)}")
+        raise InvalidArgument(f"no worker runs on a node {node!r}; there are: {listed(nodes)}")
     await _mark(client, CORDONS + node, undo)
 
 
@@ -40,9 +39,9 @@ async def move(client: Client, table: Table, component: str, slot: int, worker: 
     """
     plan = table.plans.get(component)
     if plan is None:
-        raise InvalidArgument(f"there is no sharded component {component!r}; there are: {_listed(table.plans)}")
+        raise InvalidArgument(f"there is no sharded component {component!r}; there are: {listed(table.plans)}")
     if worker not in plan:
-        raise InvalidArgument(f"no slot of {component} may be given to {worker!r}; its workers are: {_listed(plan)}")
+        raise InvalidArgument(f"no slot of {component} may be given to {worker!r}; its workers are: {listed(plan)}")
     moved = plan.with_owner(slot, worker)
     if not await client.compare_and_set(PLANS + component, moved.to_bytes(), table.plan_revisions[component]):
         raise Rejected(f"the plan of {component} has just changed; check it and try again")
@@ -53,7 +52,3 @@ async def _mark(client: Client, key: str, undo: bool) -> None:
         await client.delete(key)
     else:
         await client.put(key, b"1")
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(sorted(names)) or "none"
