@@ -1,9 +1,14 @@
 """The HTTP API of the auction house. Each process is also a worker.
 
-pip install msgspec cronsim fastapi uvicorn
-quorate up -- uvicorn web:api --workers 2
-curl localhost:8000/lots/vase/bids --json '{"bidder": "anna", "cents": 500}'
-curl localhost:8000/lots/vase/events
+Start it in this directory:
+
+    pip install msgspec cronsim fastapi uvicorn
+    quorate up -- uvicorn web:api --workers 2
+
+Then place a bid, and follow the lot:
+
+    curl localhost:8000/lots/vase/bids --json '{"bidder": "anna", "cents": 500}'
+    curl localhost:8000/lots/vase/events
 """
 
 from collections.abc import AsyncIterator

@@ -31,7 +31,7 @@ x-node: &node
     secrets: {condition: service_completed_successfully}
 
 services:
-  # Creates the secret and the grants at the first start. Each other service mounts only its own.
+  # Creates the secret and the grants on the first start. Every other service mounts only the key that it needs.
   secrets:
     <<: *quorate
     restart: "no"
@@ -67,7 +67,7 @@ services:
       POSTGRES_USER: auction
       POSTGRES_PASSWORD: &password ${POSTGRES_PASSWORD:?choose a password for the database}
     healthcheck:
-      # Over TCP, because the temporary server that creates the database listens only on a Unix socket.
+      # Check over TCP, or the temporary server that creates the database would count as ready.
       test: [CMD, pg_isready, --host, 127.0.0.1, --username, auction]
       interval: 5s
       start_period: 1m

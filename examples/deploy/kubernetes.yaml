@@ -35,7 +35,7 @@ metadata:
 spec:
   serviceName: quorate
   replicas: 3
-  # By default the second pod starts when the first is ready, and the first is ready when a majority runs.
+  # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
