@@ -40,6 +40,7 @@ def test_pages_follow_kills_and_agree_with_the_commands(page):
         with page.expect_navigation():
             page.get_by_role("link", name=name, exact=True).first.press("Enter")
         assert page.evaluate("document.documentElement.scrollWidth") == 390
+        assert page.locator(".scroll").evaluate_all("all => all.every(box => box.scrollWidth <= box.clientWidth)")
 
     def grid_agrees(owners):
         slots = shell.json("slots bank")["slots"]

@@ -161,7 +161,9 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         )
         assert "Done: Release" in words(act(http, "/coordination", "Release"))
         assert waiting.result()
-        assert "nobody holds it with the token" in http.post(target(response, "Release")).text
+        refused = http.post(target(response, "Release"))
+        assert "nobody holds it with the token" in refused.text
+        assert target(refused, "Back") == "/coordination"
 
 
 @pytest.mark.slow

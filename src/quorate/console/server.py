@@ -104,9 +104,9 @@ class Console:
         }  # fmt: skip
         return HTMLResponse(self._templates.get_template(f"{template}.jinja").render(shared | content), code)
 
-    def _render_error(self, page: str, query: Query, error: QuorateError) -> Response:
+    def _render_error(self, page: str, query: Query, error: QuorateError, **content: Any) -> Response:
         code = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidArgument) else 503
-        return self._render("error", page, query, code, error=str(error))
+        return self._render("error", page, query, code, error=str(error), **content)
 
     async def _cluster(self, request: Request) -> Response:
         return self._render("cluster", "", Query(request.query_params), **self._monitor.page())
@@ -156,7 +156,7 @@ class Console:
             await action.run()
         except QuorateError as error:
             _log.warning("failed: %r: %r", action.title, str(error))
-            return self._render_error("action", query, error)
+            return self._render_error("action", query, error, back=action.back)
         _log.warning("done: %r", action.title)
         _remember(self._notices, id := secrets.token_hex(4), action.title)
         return RedirectResponse(f"{action.back}{'&' if '?' in action.back else '?'}done={id}", 303)
