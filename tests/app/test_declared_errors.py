@@ -113,7 +113,8 @@ async def test_caller_without_the_class_gets_call_failed_with_the_original():
 
 
 @pytest.mark.parametrize(
-    ("name", "reason"), [("opaque", "cannot be encoded"), ("huge", "take 10,000,"), ("unreadable", "cannot be restored")]
+    ("name", "reason"),
+    [("opaque", "cannot be encoded"), ("huge", "take 10,000,"), ("unreadable", "cannot be restored")],
 )
 def test_error_whose_attributes_cannot_travel_becomes_call_failed(name, reason, caplog):
     with pytest.raises(CallFailed, match="raised Closed"):
