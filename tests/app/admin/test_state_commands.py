@@ -18,6 +18,7 @@ from quorate.app import running
 from quorate.app.admin.values import from_json, to_json
 from quorate.app.hosting import agenda
 from quorate.app.sync import SyncRunning
+from quorate.app.transport import wire
 
 CALL = "call app.admin.bank:app"
 
@@ -71,8 +72,9 @@ def test_active_and_broken_keys_follow_changes(worker, shell):
 
 @on_every_store
 @pytest.mark.slow
-def test_items_are_set_and_deleted(worker, shell):
-    large = "x" * 400_000  # three of them exceed one answer of a worker
+def test_items_are_set_and_deleted(worker, shell, monkeypatch):
+    large = "x" * 300_000  # Consul takes little more
+    monkeypatch.setattr(wire, "MESSAGE_BYTES_MAX", 700_000)  # so a worker has to send three of them in parts
     for item in ("a", "ab", "b"):
         shell.run(f"state set bank Account anna --map a/b --item {item}", json.dumps(large))
     assert shell.json("state get bank Account anna", code=1)["maps"] == ["a/b"]
@@ -82,6 +84,14 @@ def test_items_are_set_and_deleted(worker, shell):
     assert shell.json("state get bank Account anna --map a/b --item ab")["value"] == large
     shell.run("state delete bank Account anna --map a/b")
     assert shell.json("state get bank Account anna --map a/b")["items"] == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+def test_large_value_passes_through_a_worker(worker, shell):
+    large = "x" * 8_000_000
+    shell.run("state set bank Account anna -", input=json.dumps(large))
+    assert shell.json("state get bank Account anna")["value"] == large
 
 
 def test_change_follows_on_deactivate_and_keeps_the_schema(worker, shell):
