@@ -11,9 +11,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 import quorate
-from admin import bank
-from admin.bank import Account
-from admin.conftest import Shell, on_every_store
+from app.admin import bank
+from app.admin.bank import Account
+from app.admin.conftest import Shell, on_every_store
 from cli.running import PATIENCE, Command, invoke, until
 from quorate import aio
 from quorate.app.hosting import traffic
@@ -115,7 +115,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
 
         act(http, "/jobs", "Run now")
         until(lambda: "interest done" in words(http.get("/jobs")))
-        [job] = shell.json("jobs admin.bank:app")["jobs"]
+        [job] = shell.json("jobs app.admin.bank:app")["jobs"]
         for expected in (job["description"], job["next"], job["runs"][0]["id"]):
             assert expected in words(http.get("/jobs"))
 
@@ -161,7 +161,9 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         )
         assert "Done: Release" in words(act(http, "/coordination", "Release"))
         assert waiting.result()
-        assert "nobody holds it with the token" in http.post(target(response, "Release")).text
+        refused = http.post(target(response, "Release"))
+        assert "nobody holds it with the token" in refused.text
+        assert target(refused, "Back") == "/coordination"
 
 
 @pytest.mark.slow
