@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 import quorate
-from quorate.cli import _client, main
+from quorate.cli import main
+from quorate.cli.inputs import options as _client
 
 
 def test_bench_measures_operations_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

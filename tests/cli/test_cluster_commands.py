@@ -16,7 +16,7 @@ import quorate
 from cli.running import Command
 from node.clusters import Cluster, free_sockets, until
 from quorate.cli import main
-from quorate.cli.status import _age
+from quorate.cli.commands.status import _age
 from quorate.testing import ProcessCluster
 
 pytestmark = pytest.mark.timeout(180)
@@ -95,7 +95,7 @@ def test_status_says_how_to_repair_a_member_that_lost_its_disk(tmp_path: Path) -
 @pytest.mark.slow
 def test_status_fails_for_a_member_that_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The member comes back at an address that the leader does not know."""
-    monkeypatch.setattr("quorate.cli.status.SILENT_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.cli.commands.status.SILENT_SECONDS", 0.0)
     with Cluster() as cluster:
         leader = cluster.leader()
         lost = next(node for node in cluster.nodes.values() if node is not leader)

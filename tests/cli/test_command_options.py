@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
-from quorate.cli.lock import elect, lock
-from quorate.cli.up import up
+from quorate.cli.commands.lock import elect, lock
+from quorate.cli.commands.up import up
 
 
 @pytest.mark.parametrize(

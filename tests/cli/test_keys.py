@@ -15,7 +15,8 @@ from click.testing import CliRunner, Result
 import quorate
 from cli.running import until
 from quorate.api.client import Client
-from quorate.cli import _client, main
+from quorate.cli import main
+from quorate.cli.inputs import options as _client
 from quorate.engine import messages
 from quorate.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 

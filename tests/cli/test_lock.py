@@ -86,8 +86,8 @@ def test_exit_codes_are_those_of_a_shell(tmp_path: Path) -> None:
     """This tests only the supervisor, without a cluster."""
     script = """
 import sys
-from quorate.cli._holding import Notifier, run_held
-from quorate.cli._supervisor import Supervisor
+from quorate.cli.processes.holding import Notifier, run_held
+from quorate.cli.processes.supervisor import Supervisor
 for command in (["no-such-program"], [sys.argv[1]], ["sh", "-c", "kill -9 $$"], ["sh", "-c", "exit 75"]):
     with Supervisor() as supervisor, Notifier() as notifier:
         settings = {"environment": {}, "remaining": lambda: 60.0, "lease": 60.0, "grace": 1.0}

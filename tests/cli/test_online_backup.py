@@ -16,8 +16,8 @@ from cli.running import PATIENCE, invoke, until
 from node.client_wire import DONE, OVERLOADED, WireClient
 from node.clusters import Cluster
 from node.secret_files import quorate_secret
-from quorate.cli import snapshot
-from quorate.cli._backup import save_running
+from quorate.cli.commands import snapshot
+from quorate.cli.data.backup import save_running
 from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, backup_query
 from quorate.storage._storage import open_reader

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from quorate.cli._output import aligned, console, fitted, table
+from quorate.cli.output.tables import aligned, console, fitted, table
 
 TEXT = ":key:1 [red]x[/] " + "y" * 200
 

@@ -18,8 +18,11 @@ import pytest
 from click.testing import CliRunner, Result
 from rich.console import Console
 
-from quorate.cli import _output, _ring_demo, _ring_picture, main
-from quorate.cli._ring_members import parse_member, parse_members
+from quorate.cli import main
+from quorate.cli.commands.ring import comparison as _ring_demo
+from quorate.cli.commands.ring import picture as _ring_picture
+from quorate.cli.commands.ring.members import parse_member, parse_members
+from quorate.cli.output import tables as _output
 from quorate.errors import InvalidArgument
 from quorate.ring import Member, Ring
 
@@ -45,7 +48,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
     def console() -> Console:
         return Console(file=screen, force_terminal=True, color_system="truecolor", width=100, highlight=False)
 
-    from quorate.cli import ring
+    from quorate.cli.commands import ring
 
     for module in (_output, ring, _ring_demo):
         monkeypatch.setattr(module, "console", console)

@@ -19,12 +19,12 @@ from click.testing import CliRunner, Result
 
 from cli.running import PATIENCE, Command, fetch, until
 from quorate.cli import main
-from quorate.cli._logs import begin
-from quorate.cli._systemd import Notifier
+from quorate.cli.commands.serve.systemd import Notifier
+from quorate.cli.output.logs import begin
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NodeFailed
 
-serving = importlib.import_module("quorate.cli.serve")  # the module and its command have the same name
+serving = importlib.import_module("quorate.cli.commands.serve")  # the module and its command have the same name
 
 
 @pytest.fixture(autouse=True)

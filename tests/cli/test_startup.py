@@ -31,7 +31,7 @@ def test_help_lists_every_command_without_loading_one() -> None:
 def test_small_commands_load_neither_rich_nor_a_server() -> None:
     code = (
         "import sys\n"
-        "import quorate.cli.keys, quorate.cli.lock, quorate.cli.serve, quorate.cli.up\n"
+        "import quorate.cli.commands.keys, quorate.cli.commands.lock, quorate.cli.commands.serve, quorate.cli.commands.up\n"
         "from click.testing import CliRunner\n"
         "from quorate.cli import main\n"
         "shown = CliRunner().invoke(main, ['ring', 'where', '--nodes', 'n1', 'key'])\n"

@@ -8,8 +8,8 @@ import pytest
 
 import quorate
 from cli.running import invoke
-from quorate.cli._ring_members import parse_members
-from quorate.cli._settings import MembersOption
+from quorate.cli.commands.ring.members import parse_members
+from quorate.cli.inputs.settings import MembersOption
 
 
 @pytest.mark.parametrize(

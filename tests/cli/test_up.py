@@ -20,8 +20,9 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from cli.running import PATIENCE, Command, invoke, is_alive, until
-from quorate.cli import _up_nodes, main
-from quorate.cli._up_home import Home
+from quorate.cli import main
+from quorate.cli.commands.up import nodes as _up_nodes
+from quorate.cli.data.cluster_directory import Home
 from quorate.engine.python import python_module
 from quorate.errors import ConfigError
 
@@ -213,7 +214,7 @@ def test_reserved_port_is_free_only_for_the_node(tmp_path: Path) -> None:
 
 
 def test_live_view_shows_every_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = importlib.import_module("quorate.cli.up")
+    module = importlib.import_module("quorate.cli.commands.up")
     screen = io.StringIO()
     monkeypatch.setattr(
         module, "console", lambda: Console(file=screen, force_terminal=True, width=120, highlight=False)
@@ -265,7 +266,7 @@ def test_nodes_import_nothing_from_the_current_directory(tmp_path: Path) -> None
 
 
 def test_lines_to_paste_fit_a_terminal(tmp_path: Path) -> None:
-    module = importlib.import_module("quorate.cli.up")
+    module = importlib.import_module("quorate.cli.commands.up")
     with Home(tmp_path / "x", nodes=9, port=0) as home:
         for line in module.hints(home)[:3]:
             assert len(line) <= 80, line

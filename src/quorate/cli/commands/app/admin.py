@@ -1,0 +1,55 @@
+"""What the commands that manage an app share."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, ParamSpec
+
+import click
+
+from quorate import aio
+from quorate.cli.output.tables import print_json, visible
+
+if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+    from quorate.app.admin.connection import Admin
+
+__all__ = ["asynchronous", "connect_admin", "print_value", "report_done"]
+
+P = ParamSpec("P")
+
+
+def asynchronous(command: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    """Let click call a coroutine function."""
+
+    @functools.wraps(command)
+    def run(*arguments: P.args, **options: P.kwargs) -> None:
+        asyncio.run(command(*arguments, **options))
+
+    return run
+
+
+@asynccontextmanager
+async def connect_admin(name: str, url: str | None, timeout: float) -> AsyncIterator[Admin]:
+    """Connect to a cluster and one of its apps."""
+    from quorate.app.admin.connection import open_admin
+
+    async with aio.connect(url, timeout=timeout) as client, open_admin(client, name) as admin:
+        yield admin
+
+
+def print_value(value: Any, *, indent: int | None = 2) -> None:
+    """Print a user's value as JSON that cannot control a terminal."""
+    text = json.dumps(value, ensure_ascii=False, indent=indent)
+    click.echo(text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent))
+
+
+def report_done(as_json: bool, text: str, **fields: Any) -> None:
+    """Confirm a change."""
+    if as_json:
+        print_json({"done": True, **fields})
+    else:
+        click.echo(visible(text))

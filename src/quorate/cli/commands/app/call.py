@@ -1,0 +1,110 @@
+"""``quorate app call``: call a method of a component from the shell."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorate import aio
+from quorate.cli.commands.app.admin import print_value, report_done
+from quorate.cli.inputs.options import KEY, client_options, readable
+from quorate.errors import CallFailed, InvalidArgument, QuorateError
+
+if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+    from quorate.app.model.definition import Definition
+    from quorate.app.model.methods import Method
+
+__all__ = ["call"]
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:APP")
+@click.argument("component")
+@click.argument("words", metavar="[KEY] METHOD [JSON]...", type=KEY, nargs=-1, required=True)
+@click.option("--idempotency-key", metavar="TEXT", help="Make it safe to repeat the command for an idempotent call.")
+@client_options
+def call(
+    target: str, component: str, words: tuple[bytes, ...], idempotency_key: str | None, url: str | None,
+    timeout: float, as_json: bool,
+) -> None:  # fmt: skip
+    """Call a method, and print its result as JSON.
+
+    Each argument is JSON or NAME=JSON; plain text needs no quotes. A singleton has no KEY, and the KEY of a daemon is
+    the name of its node or worker. A stream prints one line for each value.
+    """
+    from quorate.app.admin.connection import listed
+    from quorate.app.admin.values import to_json
+    from quorate.cli.commands.app.workers import load
+
+    program = load(target)
+    definition = program.definitions.get(component)
+    if definition is None:
+        raise InvalidArgument(f"unknown component {component!r}; expected one of {listed(program.definitions)}")
+    key, *rest = (b"", *words) if definition.declaration.kind == "singleton" else words
+    if not rest or readable(rest[0]) not in definition.methods:
+        problem = f"unknown method {readable(rest[0])!r}" if rest else "KEY or METHOD is missing"
+        raise InvalidArgument(f"{problem}; the methods of {component} are {listed(definition.methods)}")
+    method = definition.methods[readable(rest[0])]
+    place, arguments = _parse_place(definition, key), _parse_arguments(method, rest[1:])
+
+    def show(result: Any) -> None:
+        value = to_json(method.encode(result))
+        print_value({"result": value} if as_json else value, indent=None if method.is_stream else 2)
+
+    async def run() -> None:
+        async with aio.connect(url, timeout=timeout) as client, program.connect(client):
+            reference = definition.reference(**place, timeout=timeout, idempotency_key=idempotency_key)
+            outcome = getattr(reference, method.name)(*arguments)
+            if method.is_stream:
+                async for value in outcome:
+                    show(value)
+            elif method.is_cast:
+                await outcome
+                report_done(as_json, "sent")
+            else:
+                show(await outcome)
+
+    try:
+        asyncio.run(run())
+    except Exception as error:
+        if not isinstance(error, QuorateError) and isinstance(error.__cause__, CallFailed):  # declared with @app.error
+            raise error.__cause__ from None
+        raise
+
+
+def _parse_place(definition: Definition, key: bytes) -> dict[str, Any]:
+    from quorate.app.hosting.maintenance import parse_key
+
+    kind = definition.declaration.kind
+    if kind.startswith("daemon"):
+        return {"key": None, kind.removeprefix("daemon per "): readable(key)}
+    return {"key": definition.decode_key(parse_key(definition, key))}
+
+
+def _parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
+    """Return the arguments in the types that the method declares."""
+    positional, named = [], {}
+    for word in words:
+        if match := re.fullmatch(rb"([A-Za-z_]\w*)=(.*)", word, re.DOTALL):
+            named[match[1].decode()] = _parse_value(match[2])
+        else:
+            positional.append(_parse_value(word))
+    return method.decode_arguments(method.encode_arguments(tuple(positional), named))
+
+
+def _parse_value(word: bytes) -> object:
+    import msgspec
+
+    from quorate.app.admin.values import from_json, parse_json
+
+    try:
+        value = parse_json(word)
+    except InvalidArgument:
+        if word.lstrip().startswith((b"{", b"[", b'"')):
+            raise
+        return word.decode(errors="surrogateescape")
+    return msgspec.Raw(from_json(value))

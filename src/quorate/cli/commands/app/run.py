@@ -1,0 +1,119 @@
+"""``quorate app run``: its options. _app_workers.py has the processes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import click
+
+from quorate.cli.commands.console import console_beside, console_option
+from quorate.cli.data.cluster_directory import DIRECTORY, Home, running_url
+from quorate.cli.output.logs import begin
+from quorate.cli.processes.parent import die_with_parent
+from quorate.client.urls import VARIABLE
+from quorate.errors import ConfigError
+
+__all__ = ["run"]
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:APP")
+@click.option(
+    "--url", envvar=VARIABLE, metavar="URL",
+    help="quorate://host:port,host:port.  [default: QUORATE_URL, or a cluster on this machine]",
+)  # fmt: skip
+@click.option(
+    "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
+    help="Number of processes. Processes that exit are restarted.",
+)  # fmt: skip
+@click.option("--reload", is_flag=True, help="Restart when a Python file below this directory changes.")
+@click.option(
+    "--name",
+    default="",
+    help="Name of the worker; several workers get numbered names.  [default: host name and number]",
+)
+@click.option(
+    "--listen", metavar="HOST:PORT", help="Address where the worker listens; several workers use consecutive ports."
+)
+@click.option(
+    "--advertise",
+    metavar="HOST[:PORT]",
+    help="Address where other workers reach this one, if it differs from --listen.",
+)
+@click.option("--zone", help="Zone of this machine. The keys of a failed zone are spread over the others.")
+@click.option("--label", "labels", multiple=True, help="Label that components can require. Can be repeated.")
+@click.option(
+    "--store", metavar="URL",
+    help="Where state lives: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
+)  # fmt: skip
+@click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
+@click.option(
+    "--log-level", type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False), default="info",
+    show_default=True, help="Lowest level to log, also for the loggers of your program.",
+)  # fmt: skip
+@click.option(
+    "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), default="text", show_default=True,
+    help="Log as key=value lines or as JSON, on standard error.",
+)  # fmt: skip
+@console_option
+@click.option("--parent", type=int, hidden=True)
+def run(
+    target: str,
+    url: str | None,
+    workers: int,
+    reload: bool,
+    name: str,
+    listen: str | None,
+    advertise: str | None,
+    zone: str | None,
+    labels: tuple[str, ...],
+    store: str | None,
+    http: str | None,
+    log_level: str,
+    log_format: str,
+    with_console: bool,
+    parent: int | None,
+) -> None:
+    """Run workers of the app APP in MODULE.
+
+    SIGTERM and Ctrl-C let them hand their keys over to other workers, and then end.
+
+    Without a URL it uses the cluster of `quorate up` in this directory, or starts one itself in the same way.
+
+    Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option cannot be used.
+    """
+    from quorate.cli.commands.app.workers import Settings, load, run_worker, supervise, worker_command
+
+    if parent is not None:
+        die_with_parent(parent)
+    if store is not None:  # other processes inherit it this way, so their command lines show no password
+        os.environ["QUORATE_APP_STORE"] = store
+    begin(sys.stderr, level=log_level, form=log_format)
+    if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
+        raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
+    settings = Settings(
+        target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format
+    )
+    if settings.url is None:
+        from quorate.cli.commands.up import run_cluster
+
+        load(target)  # a mistake is told before a cluster starts
+        more = [f"--workers={workers}", *(["--reload"] if reload else [])]
+        try:
+            home = Home(Path(DIRECTORY), nodes=None, port=None)
+        except ConfigError as error:
+            raise ConfigError(
+                f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
+            ) from None
+        code = run_cluster(
+            tuple(worker_command(settings, *more)), home, (), False, keeps=True, with_console=with_console
+        )
+        raise SystemExit(0 if code == 130 else code)  # Ctrl-C is how it ends
+    if with_console:
+        link = click.get_current_context().with_resource(console_beside(settings.url))
+        click.echo(f"console: {link}", err=True)
+    if workers > 1 or reload:
+        raise SystemExit(supervise(settings, workers, reload=reload))
+    run_worker(settings)

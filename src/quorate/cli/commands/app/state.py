@@ -1,0 +1,303 @@
+"""``quorate app keys``, ``state``, ``reminders``, ``messages`` and ``remove``."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from quorate.cli.commands.app.admin import asynchronous, connect_admin, print_value, report_done
+from quorate.cli.commands.app.transfer import app_argument, store_option
+from quorate.cli.inputs.options import KEY, client_options, readable
+from quorate.cli.output.tables import console, fitted, print_json, visible
+from quorate.errors import InvalidArgument, Rejected
+
+if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+    from quorate.app.admin.state import Document, Inspector
+    from quorate.app.state.store import Address
+
+__all__ = ["STATE_COMMANDS"]
+
+key_argument = click.argument("key", type=KEY, required=False)
+limit_option = click.option(
+    "--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Rows on a page."
+)
+after_option = click.option("--after", metavar="CURSOR", help="Continue after the page that ended with this cursor.")
+map_option = click.option("--map", "map_name", metavar="NAME", help="Use this map of the key instead of its value.")
+item_option = click.option("--item", metavar="KEY", help="Use this item of the map.")
+
+
+@asynccontextmanager
+async def _inspect(name: str, store: str, url: str | None, timeout: float) -> AsyncIterator[Inspector]:
+    from quorate.app.admin.readers import open_reader
+    from quorate.app.admin.state import Inspector
+
+    async with connect_admin(name, url, timeout) as admin, open_reader(admin, store) as reader:
+        yield Inspector(admin, reader)
+
+
+async def _scope(inspector: Inspector, component: str | None, key: bytes | None) -> Address | str | None:
+    from quorate.app.admin.state import find_address
+
+    return component if component is None or key is None else await find_address(inspector.admin, component, key)
+
+
+def _key(row: Document) -> str:
+    from quorate.app.admin.values import key_of
+
+    return readable(key_of(row))
+
+
+def _subject(row: Document) -> str:
+    return f"{row['component']} {_key(row)}".rstrip()
+
+
+def _print_page(page: Document, as_json: bool, noun: str, columns: list[str], rows: list[list[Any]]) -> None:
+    if as_json:
+        print_json(page)
+    elif rows:
+        out = console()
+        cells = [[visible("" if cell is None else str(cell)) for cell in row] for row in rows]
+        spare = [column for column in ("sent", "failures") if column in columns]
+        out.print(fitted(out, columns, cells, left=len(columns), spare=spare, wrapped="error"))
+        _print_cursor(page)
+    else:
+        click.echo(f"no {noun}")
+
+
+def _print_cursor(page: Document) -> None:
+    if page["next"] is not None:
+        click.echo(f"there are more: continue with --after {page['next']}", err=True)
+
+
+@click.command()
+@app_argument
+@click.argument("component")
+@click.option("--prefix", type=KEY, default="", help="List only the keys that begin with this.")
+@limit_option
+@after_option
+@store_option
+@client_options
+@asynchronous
+async def keys(component: str, prefix: bytes, limit: int, after: str | None, as_json: bool, **target: Any) -> None:
+    """List the stored keys of COMPONENT."""
+    async with _inspect(**target) as inspector:
+        page = await inspector.keys(component, prefix, after, limit)
+    rows = [[_key(row), row["slot"], row["owner"]] for row in page["keys"]]
+    _print_page(page, as_json, "keys", ["key", "slot", "owner"], rows)
+
+
+@click.group()
+def state() -> None:
+    """Read and repair the state of a key.
+
+    A singleton has no KEY. The KEY of a daemon is the name of its node or worker.
+    """
+
+
+def _check_item(map_name: str | None, item: str | None) -> None:
+    if item is not None and map_name is None:
+        raise InvalidArgument("--item names an item of a map: add --map NAME")
+
+
+@state.command("get")
+@app_argument
+@click.argument("component")
+@key_argument
+@map_option
+@item_option
+@limit_option
+@after_option
+@store_option
+@client_options
+@asynchronous
+async def get_state(
+    component: str, key: bytes | None, map_name: str | None, item: str | None, limit: int, after: str | None,
+    as_json: bool, **target: Any,
+) -> None:  # fmt: skip
+    """Print the stored value of KEY as JSON.
+
+    Exit codes: 0 there is a value; 1 there is none.
+    """
+    from quorate.app.admin.state import find_address
+
+    _check_item(map_name, item)
+    async with _inspect(**target) as inspector:
+        address = await find_address(inspector.admin, component, key)
+        if map_name is None:
+            document = await inspector.state(address)
+            missing = f"{_subject(document)} has no stored value"
+        elif item is not None:
+            items = (await inspector.items(address, map_name, item, None, 1))["items"]
+            document = {"has_value": item in items, "value": items.get(item)}
+            missing = f"the map {map_name!r} has no item {item!r}"
+        else:
+            page = await inspector.items(address, map_name, "", after, limit)
+            print_value(page if as_json else page["items"])
+            if not as_json:
+                _print_cursor(page)
+            return
+    if as_json or document["has_value"]:
+        print_value(document if as_json else document["value"])
+    if document.get("maps") and not as_json:
+        click.echo(visible(f"maps, which --map shows: {', '.join(document['maps'])}"), err=True)
+    if not document["has_value"]:
+        raise Rejected(missing)
+
+
+@state.command("set")
+@app_argument
+@click.argument("component")
+@click.argument("words", metavar="[KEY] JSON", type=KEY, nargs=-1, required=True)
+@map_option
+@item_option
+@click.option("--schema", type=click.IntRange(0, 2**31), help="Schema of the value.  [default: that of the old value]")
+@client_options
+def set_state(
+    words: tuple[bytes, ...], map_name: str | None, item: str | None, schema: int | None, **options: Any
+) -> None:
+    """Replace the value of KEY.
+
+    With - as JSON, the value comes from standard input. The owner of KEY lets running calls end, stores the value, and
+    starts a new instance.
+    """
+    from quorate.app.admin.values import from_json, parse_json
+
+    if len(words) > 2:
+        raise InvalidArgument("too many arguments: put single quotes around the JSON")
+    if map_name is not None and (item is None or schema is not None):
+        raise InvalidArgument("a map is set item by item, and has no schema: write --map NAME --item KEY")
+    value = from_json(parse_json(sys.stdin.buffer.read() if words[-1] == b"-" else words[-1]))
+    _write(words[0] if len(words) == 2 else None, value, schema, map_name, item, **options)
+
+
+@state.command("delete")
+@app_argument
+@click.argument("component")
+@key_argument
+@map_option
+@item_option
+@client_options
+def delete_state(**options: Any) -> None:
+    """Delete the value of KEY, a map, or an item.
+
+    Everything else stays, as with self.state.delete(). The owner of KEY starts a new instance.
+    """
+    _write(value=None, schema=None, **options)
+
+
+@asynchronous
+async def _write(
+    key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
+    as_json: bool, **target: Any,
+) -> None:  # fmt: skip
+    from quorate.app.admin.state import find_address
+    from quorate.app.hosting.requests import Write
+
+    _check_item(map_name, item)
+    async with connect_admin(**target) as admin:
+        await admin.change(Write(await find_address(admin, component, key), value, schema, map_name, item))
+    part = "value" if map_name is None else f"map {map_name!r}" if item is None else f"item {item!r}"
+    verb = "deleted" if value is None else "stored"
+    report_done(as_json, f"{verb} the {part} of {component} {readable(key or b'')}".rstrip())
+
+
+@click.command()
+@app_argument
+@click.argument("component", required=False)
+@key_argument
+@limit_option
+@after_option
+@store_option
+@client_options
+@asynchronous
+async def reminders(
+    component: str | None, key: bytes | None, limit: int, after: str | None, as_json: bool, **target: Any
+) -> None:
+    """List the reminders of APP, COMPONENT or KEY."""
+    async with _inspect(**target) as inspector:
+        page = await inspector.reminders(await _scope(inspector, component, key), after, limit)
+    rows = [[row["component"], _key(row), row["name"], row["due"]] for row in page["reminders"]]
+    _print_page(page, as_json, "reminders", ["component", "key", "reminder", "due"], rows)
+
+
+@click.command()
+@app_argument
+@click.argument("component", required=False)
+@key_argument
+@click.option("--retry", metavar="ID", help="Send this message again now, or `all` that were set aside.")
+@click.option("--drop", metavar="ID", help="Delete this message, or `all` that were set aside.")
+@limit_option
+@after_option
+@store_option
+@client_options
+@asynchronous
+async def messages(
+    component: str | None, key: bytes | None, retry: str | None, drop: str | None, limit: int, after: str | None,
+    as_json: bool, **target: Any,
+) -> None:  # fmt: skip
+    """List, retry or drop undelivered messages.
+
+    COMPONENT and KEY select the sender. Messages that were set aside come first, and then those that wait.
+    """
+    if retry is not None and drop is not None:
+        raise InvalidArgument("choose either --retry or --drop")
+    async with _inspect(**target) as inspector:
+        scope = await _scope(inspector, component, key)
+        if (id := retry if drop is None else drop) is not None:
+            count = await inspector.settle(scope, id.strip().lower(), "drop" if drop else "retry")
+            report_done(as_json, f"{'dropped' if drop else 'retrying'} {_counted(count, 'messages')}", messages=count)
+            return
+        page = await inspector.messages(scope, after, limit)
+    rows = [
+        [row["id"], row["state"], _subject(row), f"{_subject(row['to'])}: {row['method']}()", row["sent_at"],
+         row["failures"], row["error"]]
+        for row in page["messages"]
+    ]  # fmt: skip
+    _print_page(page, as_json, "messages", ["id", "state", "from", "to", "sent", "failures", "error"], rows)
+
+
+@click.command()
+@app_argument
+@click.argument("component", required=False)
+@click.option("--job", metavar="JOB", help="Remove the record of this job.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@store_option
+@client_options
+def remove(component: str | None, job: str | None, yes: bool, store: str, as_json: bool, **target: Any) -> None:
+    """Remove APP, a COMPONENT or a job for good.
+
+    The command says what will go, and asks. It refuses while a worker declares the target.
+    """
+    from quorate.app.admin.removal import open_removal
+
+    if component is not None and job is not None:
+        raise InvalidArgument("choose either COMPONENT or --job")
+
+    async def survey() -> tuple[str, str | None, dict[str, int]]:
+        async with connect_admin(**target) as admin, open_removal(admin, store, component, job) as removal:
+            return removal.target, removal.untouched, await removal.count()
+
+    async def run() -> None:
+        async with connect_admin(**target) as admin, open_removal(admin, store, component, job) as removal:
+            await removal.run()
+
+    subject, untouched, counts = asyncio.run(survey())
+    contents = "its history" if job else ", ".join(_counted(count, noun) for noun, count in counts.items())
+    detail = f" with {contents}" if untouched is None else f". You have to delete its rows in {untouched} yourself"
+    click.echo(visible(f"This removes {subject}{detail}."), err=True)
+    if not yes:
+        click.confirm("It cannot be undone. Continue?", abort=True, err=True)
+    asyncio.run(run())
+    report_done(as_json, f"removed {subject}", **counts)
+
+
+def _counted(count: int, plural: str) -> str:
+    return f"{count:,} {plural[:-1] if count == 1 else plural}"
+
+
+STATE_COMMANDS: Final = (keys, state, reminders, messages, remove)

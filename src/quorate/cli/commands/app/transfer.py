@@ -1,0 +1,205 @@
+"""``quorate app export``, ``import``, ``migrate`` and ``adopt``: commands for the state of a stopped app."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import click
+
+from quorate import aio
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.tables import console, print_json, visible
+from quorate.errors import InvalidArgument
+
+if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+    from quorate.app.admin.transfer import Place, Progress, Transfer
+
+__all__ = ["TRANSFER_COMMANDS"]
+
+REPORT_SECONDS: Final = 5.0
+"""The time between lines of progress in a pipe."""
+
+T = TypeVar("T")
+
+
+def _parse_slots(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
+    slots = {}
+    for text in (part for value in values for part in value.split(",")):
+        match = re.fullmatch(r"\s*([^=]+?)\s*=\s*(\d{1,9})\s*", text)
+        if match is None:
+            raise click.BadParameter(f"{text!r} is not COMPONENT=NUMBER, such as Cart=1024")
+        slots[match[1]] = int(match[2])
+    return slots
+
+
+app_argument = click.argument("name", metavar="APP")
+store_option = click.option(
+    "--store", envvar="QUORATE_APP_STORE", default="cluster", metavar="URL",
+    help="postgresql://…, or cluster.  [default: QUORATE_APP_STORE, or cluster]",
+)  # fmt: skip
+slots_option = click.option(
+    "--slots", multiple=True, metavar="COMPONENT=N", callback=_parse_slots,
+    help="Give a sharded component another number of slots. Can be repeated.",
+)  # fmt: skip
+replace_option = click.option("--replace", is_flag=True, help="Discard the state that APP has in the target.")
+
+
+@click.command()
+@app_argument
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@store_option
+@click.option("--replace", is_flag=True, help="Replace FILE if it exists.")
+@client_options
+def export(name: str, file: Path, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Write the state of a stopped APP to FILE.
+
+    FILE appears when it is complete and verified. It is compressed if its name ends with .gz.
+    """
+    if str(file) == "-":
+        raise InvalidArgument("cannot export to standard output, because the result is read back: name a file")
+    rows = _run(lambda transfer, source: transfer.export(source, file), name, url, store, timeout, {}, replace)
+    _report(as_json, rows, f"exported {name} to {file}")
+
+
+@click.command("import")
+@app_argument
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@store_option
+@slots_option
+@replace_option
+@client_options
+def import_(
+    name: str, file: Path, store: str, slots: dict[str, int], replace: bool, url: str | None, timeout: float,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Load an exported FILE into a stopped APP.
+
+    Workers refuse to start until the state is complete and verified. Repeat the command if it is interrupted.
+    """
+    rows = _run(lambda transfer, target: transfer.import_(file, target), name, url, store, timeout, slots, replace)
+    _report(as_json, rows, f"imported {name} from {file}")
+
+
+@click.command()
+@app_argument
+@store_option
+@click.option("--to-store", metavar="URL", help="The new store: postgresql://…, or cluster.  [default: --store]")
+@click.option("--to-url", metavar="URL", help="The new cluster.  [default: --url]")
+@slots_option
+@replace_option
+@client_options
+def migrate(
+    name: str, store: str, to_store: str | None, to_url: str | None, slots: dict[str, int], replace: bool,
+    url: str | None, timeout: float, as_json: bool,
+) -> None:  # fmt: skip
+    """Change the store, cluster or slots of APP.
+
+    APP must be stopped. Its state is copied and verified, and the former store keeps its rows. Repeat the command if
+    it is interrupted.
+    """
+    from quorate.app.admin.transfer import Place
+    from quorate.app.state.binding import open_catalog
+
+    if any(value is not None and not value.strip() for value in (to_store, to_url)):
+        raise InvalidArgument("--to-store or --to-url is empty: pass a URL, or omit the option")
+    if not (to_store or to_url or slots):
+        raise InvalidArgument("nothing to migrate: pass --to-store, --to-url or --slots")
+
+    async def work(transfer: Transfer, source: Place) -> int:
+        if to_url in (None, url):
+            with open_catalog(name, to_store or store) as catalog:
+                return await transfer.migrate(source, Place(source.app, catalog))
+        async with _open_place(name, to_url, to_store or store, timeout) as target:
+            return await transfer.migrate(source, target)
+
+    _report(as_json, _run(work, name, url, store, timeout, slots, replace), f"migrated {name}")
+
+
+@click.command()
+@app_argument
+@store_option
+@click.option("--replace", is_flag=True, help="Abandon another store that APP has used in this cluster.")
+@client_options
+def adopt(name: str, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Hand the database of APP to this cluster.
+
+    Use it after the former cluster was lost or replaced. Stop the workers of that cluster first: the database refuses
+    them afterwards. Nothing is copied.
+    """
+    _run(lambda transfer, target: transfer.adopt(target), name, url, store, timeout, {}, replace)
+    if as_json:
+        print_json({"done": True})
+    else:
+        click.echo(f"the state of {name} now belongs to this cluster")
+
+
+TRANSFER_COMMANDS: Final = {"export": export, "import": import_, "migrate": migrate, "adopt": adopt}
+
+
+@asynccontextmanager
+async def _open_place(name: str, url: str | None, store: str, timeout: float) -> AsyncIterator[Place]:
+    from quorate.app import App
+    from quorate.app.admin.stopped import StoppedApp
+    from quorate.app.admin.transfer import Place
+    from quorate.app.state.binding import open_catalog
+
+    App(name)  # checks the name
+    with open_catalog(name, store) as catalog:
+        async with aio.connect(url, timeout=timeout) as client:
+            yield Place(await StoppedApp.read(client, name), catalog)
+
+
+def _run(
+    work: Callable[[Transfer, Place], Awaitable[T]], name: str, url: str | None, store: str, timeout: float,
+    slots: dict[str, int], replace: bool,
+) -> T:  # fmt: skip
+    from quorate.app.admin.transfer import Transfer
+
+    async def run(progress: Progress) -> T:
+        async with _open_place(name, url, store, timeout) as place:
+            return await work(Transfer(progress, slots, replace), place)
+
+    with _show_bar() if console(stderr=True).is_terminal else _show_lines() as progress:
+        return asyncio.run(run(progress))
+
+
+@contextmanager
+def _show_bar() -> Iterator[Progress]:
+    from rich import progress
+
+    columns = ("{task.description}", progress.BarColumn(), "{task.completed:,} rows", progress.TimeRemainingColumn())
+    tasks: dict[str, progress.TaskID] = {}
+
+    def report(step: str, rows: int, total: int | None) -> None:
+        if step not in tasks:
+            tasks[step] = bars.add_task(step, total=total)
+        bars.update(tasks[step], completed=rows)
+
+    with progress.Progress(*columns, console=console(stderr=True), transient=True) as bars:
+        yield report
+
+
+@contextmanager
+def _show_lines() -> Iterator[Progress]:
+    report_at = time.monotonic() + REPORT_SECONDS
+
+    def report(step: str, rows: int, total: int | None) -> None:
+        nonlocal report_at
+        if rows == total or time.monotonic() >= report_at:
+            report_at = time.monotonic() + REPORT_SECONDS
+            click.echo(f"{step}: {rows:,}{'' if total is None else f' of {total:,}'} rows", err=True)
+
+    yield report
+
+
+def _report(as_json: bool, rows: int, summary: str) -> None:
+    if as_json:
+        print_json({"done": True, "rows": rows})
+    else:
+        click.echo(visible(f"{summary}: {rows:,} {'row' if rows == 1 else 'rows'}, verified"))

@@ -1,0 +1,109 @@
+"""``quorate console``, and the option ``--console`` of other commands."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import json
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+import click
+
+from quorate.backends.urls import is_service_url
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.logs import begin
+from quorate.cli.processes.parent import die_with_parent
+from quorate.engine.addresses import Address, listen_on, parse_address
+from quorate.errors import ConfigError
+
+__all__ = ["console", "console_beside", "console_option"]
+
+HOST: Final = "127.0.0.1"
+PORT: Final = 7490
+SURVEY_SECONDS: Final = 2.0
+
+console_option = click.option(
+    "--console", "with_console", is_flag=True, help="Also start a read-only web console, and print its link."
+)
+
+
+@click.command()
+@click.option("--listen", metavar="HOST:PORT", help=f"Where to listen.  [default: {HOST}:{PORT}, or any free port]")
+@click.option("--insecure", is_flag=True, help="Allow --listen beyond loopback, as a container needs. There is no TLS.")
+@click.option("--allow-actions", is_flag=True, help="Offer to drain, trigger, retry, release and transfer.")
+@click.option("--parent", type=int, hidden=True)
+@client_options
+def console(
+    listen: str | None, insecure: bool, allow_actions: bool, parent: int | None, url: str | None, timeout: float,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Show the cluster and its apps in a browser, until Ctrl-C.
+
+    Open the link that it prints. The link contains a token, which is new at each start.
+    """
+    import asyncio
+
+    from quorate import aio
+    from quorate.cli.commands.status import look
+
+    if parent is not None:
+        die_with_parent(parent)
+    try:
+        importlib.import_module("quorate.console")
+    except ImportError as error:
+        raise ConfigError(str(error)) from None
+    from quorate.console.guard import LOOPBACK
+    from quorate.console.server import open_server
+
+    async def serve(listener: socket.socket) -> None:
+        token, address = secrets.token_urlsafe(24), Address(*listener.getsockname()[:2])
+        survey = None if is_service_url(url) else functools.partial(look, url, min(timeout, SURVEY_SECONDS))
+        async with aio.connect(url, timeout=timeout) as client:
+            link = f"http://{address if LOOPBACK.fullmatch(str(address)) else f'{HOST}:{address.port}'}/?token={token}"
+            click.echo(json.dumps({"url": link}) if as_json else f"console: {link}")
+            async with open_server(client, survey, token=token, allow_actions=allow_actions) as server:
+                await server.serve([listener])
+
+    begin(sys.stderr, level="info" if parent is None else "error", form="text")
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for commands in the background
+    with _listen(listen, insecure) as listener, contextlib.suppress(KeyboardInterrupt):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a body waits for the ACK of its headers
+        asyncio.run(serve(listener))
+
+
+def _listen(text: str | None, insecure: bool) -> socket.socket:
+    if text is None:
+        with contextlib.suppress(ConfigError):
+            return listen_on(Address(HOST, PORT))
+        text = "0"
+    address = parse_address(f"{HOST}:{text}" if text.isdecimal() else text, any_port=True)
+    if address.path is not None or not (insecure or address.is_local()):
+        raise ConfigError(
+            f"cannot listen on {address}: use {HOST}:PORT with an SSH tunnel, or --insecure in a container"
+        )
+    return listen_on(address, insecure=insecure)
+
+
+@contextlib.contextmanager
+def console_beside(url: str) -> Iterator[str]:
+    """Run a read-only console in a process of its own, and yield its link."""
+    command = [sys.executable, "-m", "quorate", "console", "--json", f"--parent={os.getpid()}"]
+    environment = {**os.environ, "QUORATE_URL": url}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None, "it is a pipe"
+            line = process.stdout.readline()
+            if not line:
+                raise ConfigError("the console did not start: correct the error above, or omit --console")
+            yield json.loads(line)["url"]
+        finally:
+            process.kill()  # it has nothing to save

@@ -1,0 +1,140 @@
+"""``quorate members list|add|promote|remove|address``, ``quorate transfer``: who belongs to a cluster, who leads."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import click
+
+from quorate.cli.inputs.options import client_options, opened
+from quorate.cli.output.tables import console, fitted, print_json, visible
+
+__all__ = ["members", "transfer"]
+
+
+class MembersGroup(click.Group):
+    """Without a command, and with options alone, it lists the members."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names):
+            args = ["list", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=MembersGroup)
+def members() -> None:
+    """List and change the members of the cluster. Without a command, list them."""
+
+
+@members.command("list")
+@client_options
+def list_(url: str | None, timeout: float, as_json: bool) -> None:
+    """List the members, with voters and the leader."""
+    with opened(url) as client:
+        found = client.members(timeout=timeout)
+    if as_json:
+        print_json({"members": [dataclasses.asdict(each) for each in found]})
+        return
+    out = console()
+    rows = [
+        [
+            str(each.id), visible(each.name), visible(each.address),
+            "leader" if each.leader else "voter" if each.voter else "learner",
+            "" if each.lag is None else str(each.lag),
+        ]
+        for each in found
+    ]  # fmt: skip
+    out.print(fitted(out, ["id", "name", "address", "part", "lag"], rows, left=4, spare=("id",)))
+    for each in found:
+        if each.trouble:
+            out.print(visible(f"{each.name}: {each.trouble}"))
+
+
+promote_option = click.option("--promote", is_flag=True, help="Make it a voter as soon as it has caught up.")
+
+
+@members.command()
+@click.argument("name")
+@click.argument("address")
+@promote_option
+@client_options
+def add(name: str, address: str, promote: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Add a node as a learner, which receives the log and does not vote.
+
+    Start it with `quorate serve --name NAME --join …` and an empty data directory, before or after this command. You
+    can repeat the command after an error.
+    """
+    with opened(url) as client:
+        client.add_member(name, address, promote=promote, timeout=timeout)
+    _done(
+        as_json,
+        f"{name} is a voter now"
+        if promote
+        else f"{name} is a learner now; promote it with: quorate members promote {name}",
+    )
+
+
+@members.command()
+@click.argument("old")
+@click.argument("new")
+@click.argument("address")
+@client_options
+def replace(old: str, new: str, address: str, url: str | None, timeout: float, as_json: bool) -> None:
+    """Replace the member OLD, dead or alive, by the node NEW at ADDRESS, in one step.
+
+    Start NEW as for `members add`. It votes when it has caught up.
+    """
+    with opened(url) as client:
+        client.replace_member(old, new, address, timeout=timeout)
+    _done(as_json, f"{new} is a voter now and replaces {old}; remove the data directory of {old}")
+
+
+@members.command()
+@click.argument("name")
+@client_options
+def promote(name: str, url: str | None, timeout: float, as_json: bool) -> None:
+    """Make a learner a voter."""
+    with opened(url) as client:
+        client.promote_member(name, timeout=timeout)
+    _done(as_json, f"{name} is a voter now")
+
+
+@members.command()
+@click.argument("name")
+@client_options
+def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
+    """Remove a member. Then stop its process; its data directory is of no more use."""
+    with opened(url) as client:
+        client.remove_member(name, timeout=timeout)
+    _done(as_json, f"{name} was removed; stop its process, and remove its data directory")
+
+
+@members.command()
+@click.argument("name")
+@click.argument("address")
+@client_options
+def address(name: str, address: str, url: str | None, timeout: float, as_json: bool) -> None:
+    """Announce that the member NAME has moved to ADDRESS."""
+    with opened(url) as client:
+        client.change_address(name, address, timeout=timeout)
+    _done(as_json, f"the address of {name} is {address} now")
+
+
+@click.command()
+@click.argument("name", required=False)
+@client_options
+def transfer(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
+    """Make NAME the leader, or the member with the most complete log."""
+    with opened(url) as client:
+        leader = client.transfer_leadership(name, timeout=timeout)
+    if as_json:
+        print_json({"leader": leader})
+    else:
+        click.echo(f"{visible(leader)} is the leader now")
+
+
+def _done(as_json: bool, words: str) -> None:
+    if as_json:
+        print_json({"done": True})
+    else:
+        console().print(visible(words))

@@ -1,0 +1,71 @@
+"""``quorate recover --force-new-cluster DIR``: a working cluster from one surviving directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from quorate.cli.output.tables import console, print_json
+from quorate.storage.directory import Identity
+from quorate.storage.offline import clock_index
+from quorate.storage.offline import recover as recover_directory
+
+__all__ = ["recover"]
+
+
+@click.command()
+@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--force-new-cluster", "force", is_flag=True, help="Required, because it abandons the old cluster.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs; implies --yes.")
+def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
+    """Make a new cluster of one member from the only data DIRECTORY that survived.
+
+    Use this only if a majority of the members is lost for good. While a majority is up, replace the lost members
+    instead: that loses nothing.
+
+    Everything that this member received is kept. What only the lost members had received is gone. The cluster gets a
+    new id, and revisions and lock tokens continue far above the old ones. The old directory is kept under another name.
+    """
+    from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
+
+    if not force:
+        raise click.UsageError("this abandons the old cluster; read --help, then add --force-new-cluster")
+    if not (yes or as_json):
+        click.confirm(
+            "Acknowledged writes that only the lost members had will be lost. Stop the remaining members of the "
+            "old cluster first. Continue?",
+            abort=True,
+        )
+
+    def alone(identity: Identity) -> bytes:
+        return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])
+
+    base = clock_index()
+    made = recover_directory(directory, configuration=alone, fold=fold, base=base)
+    if made.old_index >= base:
+        warn_of_fixed_gap(made, base)
+    unsure = made.old_index - made.old_commit
+    if as_json:
+        print_json(
+            {
+                "directory": str(directory),
+                "kept": made.kept,
+                "cluster": made.identity.cluster.hex(),
+                "node": made.identity.node,
+                "incarnation": f"{made.identity.incarnation:016x}",
+                "term": made.term,
+                "index": made.index,
+                "old_index": made.old_index,
+                "old_commit": made.old_commit,
+            }
+        )
+        return
+    out = console()
+    out.print(f"New cluster {made.identity.cluster.hex()}, with node {made.identity.node} as its only member")
+    out.print(f"It contains everything that this node had received, up to entry {made.old_index}.")
+    if unsure > 0:
+        out.print(f"The last {unsure} entries were not known to be committed. They are kept, and are committed now.")
+    out.print("Writes that only the lost members had received are lost.")
+    out.print(f"The old directory was renamed to {made.kept}. Start the node, then add new members.")

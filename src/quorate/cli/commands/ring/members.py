@@ -1,0 +1,105 @@
+"""The notation for members of a ring on a command line: ``n1``, ``n3:2``, ``n3:2@eu``.
+
+The ring checks whether a name or a weight is allowed.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import sys
+from collections.abc import Iterable
+from typing import Final
+
+from quorate.cli.inputs.text import decoded, without_comments, words
+from quorate.errors import InvalidArgument
+from quorate.ring import Member
+
+__all__ = ["NOTATION", "parse_member", "parse_members"]
+
+NOTATION: Final = "NAME, NAME:WEIGHT or NAME:WEIGHT@ZONE"
+PORT_AFTER_HOST: Final = 20
+"""After an address or a name with a dot, an integer from here on may be a port. No service uses a lower one."""
+PORT_AFTER_ANY: Final = 1000
+"""After any name, an integer from here on may be a port."""
+
+
+def parse_member(text: str) -> Member:
+    """Parse one member. A number after the last colon is the weight.
+
+    If that number may also be a port, as in ``10.0.0.7:80``, the notation is refused. Another program could use the
+    whole text as the name, and place the keys differently.
+
+    >>> parse_member("n3:2@eu")
+    Member('n3', weight=2.0, zone='eu')
+    """
+    name, at, zone = text.partition("@")
+    if at and not zone:
+        raise InvalidArgument(f"{text!r} has an @ without a zone; write {NOTATION}")
+    head, colon, tail = name.rpartition(":")
+    if not colon:
+        if ":" in zone:
+            raise InvalidArgument(
+                f"{text!r} has a colon in its zone; the weight comes before the zone: {name}:1@{zone}"
+            )
+        return Member(name, zone=zone or None)
+    if not tail and not _is_ipv6(name):
+        raise InvalidArgument(f"{text!r} has a colon without a weight; write {NOTATION}")
+    try:
+        weight = float(tail)
+    except ValueError:
+        return Member(name, zone=zone or None)  # a colon inside the name
+    if _is_ipv6(name):
+        raise InvalidArgument(
+            f"{text!r} is ambiguous: an IPv6 address, or one with a weight; write the weight too: {name}:1.0"
+        )
+    if tail.isdigit() and int(tail) >= (PORT_AFTER_HOST if _is_host(head) else PORT_AFTER_ANY):
+        raise InvalidArgument(
+            f"{text!r} is ambiguous: node {head!r} with weight {tail}, or a name with a port; write {name}:1 if "
+            f"{tail} is the port, and {name}.0 if it is the weight"
+        )
+    return Member(head, weight=weight, zone=zone or None)
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        return ipaddress.ip_address(text).version == 6
+    except ValueError:
+        return False
+
+
+def _is_host(text: str) -> bool:
+    return text == "localhost" or (("." in text or text.endswith("]")) and ":" not in text.rpartition("]")[2])
+
+
+def parse_members(texts: Iterable[str]) -> list[Member]:
+    """Parse members from texts with one or more each. ``-`` means standard input."""
+    texts = list(texts)
+    if any(text.strip() == "-" for text in texts):
+        if sys.stdin is None:
+            raise InvalidArgument("cannot read the list of nodes: standard input is closed; pipe it in")
+        given = decoded(sys.stdin.buffer.read(), "standard input")
+        texts = [given if text.strip() == "-" else text for text in texts]
+    if "#" in texts:  # the shell has split the lines, so the end of the comment is lost
+        raise InvalidArgument('a comment is among the nodes; put the list in quotation marks, as "$(cat FILE)"')
+    texts = [without_comments(text) for text in texts]
+    for text in texts:
+        if any("\udc80" <= one <= "\udcff" for one in text):
+            raise InvalidArgument(f"the list of nodes {text!r} is not valid UTF-8; save its file as UTF-8")
+        if comma := re.search(r"\S+:\d+,\d+(?![^\s,;])", text):
+            raise InvalidArgument(
+                f"{comma[0]!r} has a comma in its weight; write {comma[0].replace(',', '.')!r}, or put a space "
+                "after the comma if another node follows"
+            )
+    found = [word for text in texts for word in words(text)]
+    for word in found:
+        if word in ("-", "*", "//", "--", "=", "|") or re.fullmatch(r"\[[^\]]*|[^\[]*\]|\(.*", word):
+            raise InvalidArgument(
+                f"{word!r} does not look like a node; list only nodes, as {NOTATION}, and begin comments with #"
+            )
+    if len(found) == 1 and os.path.isfile(found[0]):
+        raise InvalidArgument(
+            f'{found[0]!r} is a file, not a list of nodes; write "$(cat {found[0]})", or {found[0]}:1 if it is a node'
+        )
+    return [parse_member(word) for word in found]

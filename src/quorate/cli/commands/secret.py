@@ -1,0 +1,155 @@
+"""``quorate secret``: make the secret of a cluster, derive grants for its clients, and show what a file allows.
+
+Works on files alone; nodes store nothing of it. csrc/secret.h describes the lines, csrc/identity.h the identities.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote, unquote
+
+import click
+
+from quorate.cli.inputs.settings import PathOption, setting
+from quorate.cli.output.tables import print_json, visible
+from quorate.engine._engine import Secret
+from quorate.errors import ConfigError, InvalidArgument
+
+__all__ = ["secret"]
+
+IDENTITY_MAX: Final = 512
+"""Bytes of a grant's name and rights, encoded."""
+OWN_NAME: Final = "cluster"
+"""What a client is called that has the secret of the cluster itself."""
+
+
+@click.group()
+def secret() -> None:
+    """Make the secret of a cluster, and grants for its clients.
+
+    Every node gets the same secret. A client gets a grant, which allows what you choose and nothing else.
+    """
+
+
+def write_secret(path: Path, line: str, *, add: bool = False, instead: str) -> None:
+    """Write a line that only the owner may read. A file that exists is never overwritten; the error says what to do."""
+    flags = os.O_WRONLY | os.O_CREAT | (os.O_APPEND if add else os.O_EXCL)
+    try:
+        with os.fdopen(os.open(path, flags, 0o600), "w", encoding="ascii") as file:
+            file.write(line + "\n")
+    except FileExistsError:
+        raise ConfigError(f"{path} already exists, and secrets are never overwritten; {instead}") from None
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+
+
+@secret.command()
+@click.argument("file", type=PathOption())
+@click.option(
+    "--add", is_flag=True, help="Add a second secret to FILE, as the first step of replacing the current one."
+)
+def new(file: Path, add: bool) -> None:
+    """Write a new secret for a cluster to FILE.
+
+    Copy the file to every node. Whoever has it controls the cluster.
+    """
+    if add and not Secret(file).is_cluster:
+        raise ConfigError(f"{file} contains a grant; --add works only on the secret of a cluster")
+    instead = "choose another name, or replace the secret of a running cluster, which begins with --add"
+    line_end = "\n" if add and not file.read_bytes().endswith(b"\n") else ""
+    write_secret(file, f"{line_end}quorate1 cluster {secrets.token_hex(32)}", add=add, instead=instead)
+    click.echo(f"{'added a secret to' if add else 'wrote'} {file}: {Secret(file).lines[-1][0]}")
+
+
+def identity_of(key_id: str, name: str, read: tuple[str, ...], write: tuple[str, ...], *, operator: bool) -> str:
+    """The identity of a grant. Raises InvalidArgument that says what to change.
+
+    >>> identity_of("0123abcd", "billing", (), ("billing/", "a b"), operator=False)
+    'quorate1 0123abcd client billing w=billing/ w=a%20b'
+    """
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name) or name == OWN_NAME:
+        raise InvalidArgument(
+            f"invalid name {name!r}: expected 1 to 64 letters, digits, '.', '_' or '-', and not {OWN_NAME!r}"
+        )
+    if operator and (read or write):
+        raise InvalidArgument("--operator allows everything; omit --read and --write")
+    if not (operator or read or write):
+        raise InvalidArgument("this grant would allow nothing; add --read PREFIX, --write PREFIX or --operator")
+    rights = ["o"] if operator else []
+    rights += [
+        f"{right}={quote(os.fsencode(prefix))}" for right, given in (("r", read), ("w", write)) for prefix in given
+    ]
+    made = " ".join(["quorate1", key_id, "client", name, *rights])
+    if len(made) > IDENTITY_MAX or len(rights) > 64:
+        raise InvalidArgument(f"too many rights: {len(made)} bytes, at most {IDENTITY_MAX} fit; use a common prefix")
+    return made
+
+
+@secret.command()
+@click.argument("name")
+@setting("--secret", type=PathOption(), metavar="FILE", required=True, help="The secret of the cluster.")
+@click.option("--read", multiple=True, metavar="PREFIX", help="Allow reading keys with this prefix. Can be repeated.")
+@click.option(
+    "--write",
+    multiple=True,
+    metavar="PREFIX",
+    help="Allow reading, writing and locking below this prefix. Can be repeated.",
+)
+@click.option("--operator", is_flag=True, help="Allow everything except joining the cluster as a node.")
+@click.option("-o", "--output", type=PathOption(), required=True, metavar="OUT", help="Write the grant to this file.")
+def grant(name: str, secret: Path, read: tuple[str, ...], write: tuple[str, ...], operator: bool, output: Path) -> None:
+    """Make a grant for a client called NAME. For example:
+
+        quorate secret grant billing --secret cluster.key --write billing/ -o billing.key
+
+    An empty PREFIX means every key. To revoke the grant, add the line `refuse NAME` to the secret on each node.
+    """
+    cluster = Secret(secret)
+    if not cluster.is_cluster:
+        raise ConfigError(f"{secret} contains a grant, which cannot create other grants; use the secret of the cluster")
+    if name in cluster.refused:
+        raise ConfigError(
+            f"{secret} revokes the grants of {name!r}; choose another name, or remove the line `refuse {name}` on each "
+            "node"
+        )
+    identity = identity_of(cluster.lines[0][0], name, read, write, operator=operator)
+    key = cluster.derive(identity.encode()).hex()
+    write_secret(output, f"{identity} {key}", instead="choose another name, or remove it")
+    click.echo(f"wrote {output}: {rights_in_words(identity)}")
+
+
+def rights_in_words(identity: str | None) -> str:
+    """What a line of a file allows."""
+    if identity is None:
+        return "secret of a cluster: allows everything, also joining it as a node"
+    _, _, _, name, *rights = identity.split(" ")
+    words = [
+        "everything" if right == "o" else f"{'read' if right[0] == 'r' else 'write'} {unquote(right[2:])!r}"
+        for right in rights
+    ]
+    return visible(f"grant for {name}: {', '.join(words)}")
+
+
+@secret.command()
+@click.argument("file", type=PathOption())
+@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+def show(file: Path, as_json: bool) -> None:
+    """Show what FILE allows, without the key itself.
+
+    Files of one cluster have the same id. The first line is the one in use.
+    """
+    shown = Secret(file)
+    if as_json:
+        print_json([{"id": id, "identity": identity} for id, identity in shown.lines])
+        return
+    for id, identity in shown.lines:
+        click.echo(f"{id}  {rights_in_words(identity)}")
+    for name in shown.refused:
+        if shown.is_cluster:
+            click.echo(visible(f"revoked: grants of {name}"))
+        else:
+            click.echo(visible(f"not revoked: {name}; move `refuse {name}` to the cluster's secret on each node"))

@@ -1,0 +1,222 @@
+"""``quorate snapshot save|restore``: backup, and a new cluster from an old one's data."""
+
+from __future__ import annotations
+
+import hashlib
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+import click
+from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
+
+from quorate.cli.data.backup import save_running
+from quorate.cli.inputs.options import Seconds, url_option
+from quorate.cli.inputs.settings import PathOption
+from quorate.cli.inputs.text import words
+from quorate.cli.output.tables import console, print_json
+from quorate.client.urls import parse_url
+from quorate.storage._storage import open_reader
+from quorate.storage.meta import SnapshotMeta
+from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
+
+__all__ = ["snapshot"]
+
+TIME_BEHIND_SECONDS: Final = 86_400
+"""An older --time was probably copied from an earlier restore."""
+TIME_AHEAD_SECONDS: Final = 300
+"""The clocks of two members may differ by this much."""
+
+
+@click.group()
+def snapshot() -> None:
+    """Save a backup, or restore one into a new cluster."""
+
+
+@snapshot.command()
+@click.argument("paths", nargs=-1, metavar="[DIRECTORY] FILE")
+@url_option
+@click.option(
+    "--timeout",
+    type=Seconds(0.0, 86400.0, min_open=True),
+    default=5.0,
+    show_default=True,
+    help="Give up on a member that does not answer for this many seconds.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@click.pass_context
+def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: float, as_json: bool) -> None:
+    """Save a running cluster, or the data DIRECTORY of a stopped node, to a new FILE, and verify the file.
+
+    \b
+      quorate snapshot save --url quorate://10.0.0.1:7400 backup
+      quorate snapshot save /var/lib/quorate backup
+
+    The backup of a running cluster has every write that was acknowledged before the command began. It needs the rights
+    of an operator. The backup of a directory has every entry that its node knew to be committed.
+    """
+    from quorate.cli.data.offline import fold
+
+    has_url = ctx.get_parameter_source("url") is click.core.ParameterSource.COMMANDLINE
+    if len(paths) not in ((1,) if has_url else (1, 2)) or Path(paths[-1]).is_dir():
+        raise click.UsageError("expected --url URL FILE for a running cluster, or DIRECTORY FILE for a stopped node")
+    file = Path(paths[-1])
+    if len(paths) == 1:
+        meta = _save_running(url, file, timeout)
+        last = meta.index
+    else:
+        click.Path(exists=True, file_okay=False).convert(paths[0], None, ctx)
+        meta, last = save_snapshot(paths[0], file, fold=fold)
+    if as_json:
+        print_json({"file": str(file), "term": meta.term, "index": meta.index, "last": last})
+        return
+    out = console()
+    out.print(f"saved everything up to entry {meta.index} of term {meta.term}")
+    if last > meta.index:
+        out.print(
+            f"Not saved: entries {meta.index + 1} to {last}, which this node did not know to be committed. Keep "
+            "the directory too, or save that of the member with the most complete log."
+        )
+
+
+def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
+    """Save a running cluster, with a progress bar on a terminal."""
+    out = console(stderr=True)
+    columns = "saving", BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn()
+    # Exit by an exception, so that the unfinished file is deleted.
+    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        with Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars:
+            task = bars.add_task("saving", total=None)
+
+            def show(done: int, total: int) -> None:
+                bars.update(task, completed=done, total=total)
+
+            return save_running(parse_url(url), file, timeout=timeout, progress=show)
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+
+
+@snapshot.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("directory", type=PathOption(file_okay=False))
+@click.option("--name", default="", help="Name of the node that the directory is for.")
+@click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")
+@click.option(
+    "--members", metavar="NAMES", help="All members of the new cluster, by name or by id.  [default: this node alone]"
+)
+@click.option(
+    "--time",
+    "seconds",
+    type=float,
+    metavar="SECONDS",
+    help="Time of this restore, from `date +%s`; the same for each member.  [default: now, for a single member]",
+)
+@click.option(
+    "--cluster",
+    metavar="HEX",
+    help="Id of the new cluster, 32 hexadecimal digits; the same for each node.  [default: a new one]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+def restore(
+    file: Path,
+    directory: Path,
+    name: str,
+    node: int | None,
+    members: str | None,
+    seconds: float | None,
+    cluster: str | None,
+    as_json: bool,
+) -> None:
+    """Make the data DIRECTORY of a new cluster's node from a snapshot FILE.
+
+    \b
+      quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c --time SECONDS
+
+    Run this for each member with the same FILE, --members and --time. Stop the old cluster first. Revisions and lock
+    tokens continue above those of the old cluster, and of every earlier restore.
+    """
+    from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
+
+    node, voters = numbered(name, node, words(members or ""))
+    try:
+        which = bytes.fromhex(cluster) if cluster else None
+    except ValueError:
+        raise click.UsageError(
+            f"invalid --cluster {cluster!r}: expected the 32 hexadecimal digits that the first restore printed"
+        ) from None
+    configuration = first_configuration(voters.values())
+    base = _base(seconds, is_alone=len(voters) == 1)
+    if which is None and seconds is not None and file.is_file():
+        which = _cluster_id(file, base, configuration)
+    made = restore_snapshot(
+        file,
+        directory,
+        node=node,
+        name=name,
+        cluster=which,
+        configuration=configuration,
+        fold=fold,
+        base=base,
+    )
+    warn_of_fixed_gap(made, base)
+    if as_json:
+        print_json(
+            {
+                "directory": str(directory),
+                "cluster": made.identity.cluster.hex(),
+                "node": node,
+                "term": made.term,
+                "index": made.index,
+                "from_index": made.old_index,
+            }
+        )
+        return
+    out = console()
+    out.print(f"restored everything up to entry {made.old_index}; the new cluster continues after entry {made.index}")
+    out.print(f"cluster:  {made.identity.cluster.hex()}")
+    others = [each for each, id in voters.items() if id != node]
+    if others:
+        options = [] if seconds is None else [f"--time {seconds}".removesuffix(".0")]
+        if cluster or seconds is None:
+            options.append(f"--cluster {made.identity.cluster.hex()}")
+        out.print(f"Restore {', '.join(others)} from the same file with {' '.join(options)}, then start all of them.")
+
+
+def _base(seconds: float | None, *, is_alone: bool) -> int:
+    """Return the index after which the new cluster continues, or 0 if its members have no time in common."""
+    if seconds is None:
+        return clock_index() if is_alone else 0
+    if not -TIME_BEHIND_SECONDS <= seconds - time.time() <= TIME_AHEAD_SECONDS:
+        raise click.UsageError(
+            f"invalid --time {seconds:.0f}: expected a time of the last 24 hours, and this machine's clock shows "
+            f"{time.time():.0f}; run `date +%s` once for each restore, and pass that number to all members"
+        )
+    return clock_index(seconds)
+
+
+def _cluster_id(file: Path, base: int, configuration: bytes) -> bytes:
+    """Derive the id from everything that the members must share, so that they refuse a member that differs."""
+    with open_reader(str(file.absolute())) as reader:
+        shared = f"{reader.meta.cluster.hex()} {reader.meta.term} {reader.meta.index} {base} "
+    return hashlib.blake2b(shared.encode() + configuration, digest_size=16).digest()
+
+
+def numbered(name: str, node: int | None, members: list[str]) -> tuple[int, dict[str, int]]:
+    """(id of this node, id of each member). Names have the ids that `quorate serve --members` gives them."""
+    if not name and node is None:
+        raise click.UsageError("no node given; set --name to the name of the node that will use the directory")
+    if not members:
+        return node or 1, {name or str(node): node or 1}
+    if all(each.isdecimal() for each in members) and name not in members:
+        voters = {each: int(each) for each in members}
+        if node is None:
+            raise click.UsageError(f"--members contains ids, so set --node to this node's id, or use names: {name},…")
+    else:
+        voters = {each: id for id, each in enumerate(sorted(set(members)), 1)}
+        node = voters.get(name) if node is None else node
+    if node is None or node not in voters.values() or (name in voters and voters[name] != node):
+        raise click.UsageError(f"--members must contain this node, {name or node}")
+    return node, voters

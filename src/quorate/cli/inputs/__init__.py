@@ -1,0 +1,1 @@
+"""Helpers that read user input: options, node settings, trailing commands, and text."""

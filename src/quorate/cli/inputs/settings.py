@@ -1,0 +1,183 @@
+"""Parses the settings of a node: `a=host:port,b=…`, `name=value`, and a TOML file.
+
+click chooses the source: a flag, then its environment variable, then the file (as click's default map), then the
+default.
+"""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import os
+import re
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from quorate.cli.inputs.text import decoded, words
+from quorate.config import RaftConfig
+from quorate.errors import ConfigError
+
+__all__ = ["MembersOption", "PathOption", "RaftOption", "misspelt", "raft_config", "read_file", "setting"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+ALIKE: Final = 0.85
+"""The minimum similarity of a misspelled variable. Kubernetes sets unrelated ones such as QUORATE_PORT."""
+
+if TYPE_CHECKING:
+    MembersType = click.ParamType[dict[str, str]]
+    RaftType = click.ParamType[tuple[str, Any]]
+else:
+    MembersType = RaftType = click.ParamType
+
+
+class Setting(click.Option):
+    """An option whose environment variable may have quotation marks, as with Docker's env files."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        value = super().resolve_envvar_value(ctx)
+        return None if value is None else value.strip().strip("\"'")
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        value = self.resolve_envvar_value(ctx)
+        return words(value) if self.multiple and value else super().value_from_envvar(ctx)
+
+
+def setting(flag: str, **more: Any) -> Callable[[F], F]:
+    """Return an option of the node. For example, ``--data-dir`` also reads the variable QUORATE_DATA_DIR."""
+    return click.option(flag, cls=Setting, envvar=f"QUORATE_{flag.strip('-').upper().replace('-', '_')}", **more)
+
+
+class PathOption(click.Path):
+    """A path with ``~`` and ``$HOME`` expanded, because no shell does that in files and environment variables."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(path_type=Path, **settings)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
+            full = os.path.expanduser(os.path.expandvars(value))
+            if re.match(r"~|.*[$][{\w]", full):
+                self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)
+            value = full
+        if isinstance(value, str) and not value.strip():
+            self.fail(
+                f"the path is empty; {'write . for the current directory' if self.dir_okay else 'name a file'}",
+                param,
+                ctx,
+            )
+        return super().convert(value, param, ctx)
+
+
+class MembersOption(MembersType):
+    """``a=host:port,b=host:port``, or a table of the same."""
+
+    name = "members"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> dict[str, str]:
+        if isinstance(value, Mapping):
+            pairs = list(value.items())
+        else:
+            pairs = []
+            for part in words(re.sub(r"[ \t]*=[ \t]*", "=", str(value))):
+                name, equals, address = part.partition("=")
+                if not equals or not name or not address:
+                    self.fail(
+                        f"invalid member {part!r}: expected NAME=HOST:PORT, with commas between members", param, ctx
+                    )
+                pairs.append((name, address))
+        found: dict[str, str] = {}
+        for name, address in pairs:
+            if name in found:
+                self.fail(f"member {name} is given twice", param, ctx)
+            if not isinstance(address, str):
+                self.fail(f"invalid address {address!r} of {name}: expected text like 'host:port'", param, ctx)
+            found[name] = address
+        if not found:
+            self.fail("no members given; expected NAME=HOST:PORT", param, ctx)
+        return found
+
+
+class RaftOption(RaftType):
+    """``heartbeat_ms=100``: a field of RaftConfig."""
+
+    name = "name=value"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, Any]:
+        if isinstance(value, tuple):
+            return value
+        name, equals, text = (part.strip() for part in str(value).partition("="))
+        name = name.lower().replace("-", "_")
+        known: dict[str, Any] = {field.name: type(field.default) for field in fields(RaftConfig)}
+        if not equals or name not in known:
+            self.fail(f"unknown setting {value!r}; expected NAME=VALUE with one of {', '.join(known)}", param, ctx)
+        kind = known[name]
+        try:
+            if kind is bool:
+                return name, {"true": True, "false": False}[text.lower()]
+            return name, kind(text)
+        except (ValueError, KeyError):
+            wanted = {bool: "true or false", int: "an integer", float: "a number"}[kind]
+            return self.fail(f"invalid value {text!r} for {name}: expected {wanted}", param, ctx)
+
+
+def raft_config(pairs: tuple[tuple[str, Any], ...]) -> RaftConfig:
+    """Return the settings with defaults. Raise ConfigError if they conflict."""
+    return RaftConfig(**dict(pairs))
+
+
+def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
+    """Return the settings of a TOML file: ``known`` names with their types, ``[members]`` and ``[raft]``.
+
+    Raise ConfigError with the file and the invalid setting.
+    """
+    text = ""
+    try:
+        toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
+        text = decoded(path.read_bytes(), str(path))
+        found: dict[str, Any] = toml.loads(text)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError as error:
+        place = re.search(r"at line (\d+)", str(error))
+        content = text.split("\n")[int(place[1]) - 1][:80] if place else ""
+        shown = f": {content!r}" if content else ""  # with escapes for characters that look like spaces
+        raise ConfigError(f"{path} is not valid TOML: {error}{shown}") from None
+    for name, value in found.items():
+        wanted = {"members": dict, "raft": dict, **known}.get(name)
+        if wanted is None:
+            there = f"{', '.join(sorted(known))}, and the tables [members] and [raft]"
+            raise ConfigError(f"{path}: unknown setting {name!r}; expected one of {there}")
+        if type(value) is not wanted:
+            raise ConfigError(f"{path}: invalid value {value!r} for {name}: expected {WORDS[wanted]}")
+    swallowed = {"members", "raft", *known} & set(found.get("members", ()))
+    if swallowed:
+        name = min(swallowed)
+        line = next((n for n, each in enumerate(text.splitlines(), 1) if re.match(rf"\W*{name}\W", each)), 0)
+        raise ConfigError(
+            f"{path}, line {line}: {name!r} is below [members], where it would name a member; write settings above "
+            "the first [table]"
+        )
+    if "raft" in found:
+        found["raft"] = [f"{name}={str(value).lower()}" for name, value in found["raft"].items()]
+    return found
+
+
+def misspelt(command: click.Command) -> list[tuple[str, str]]:
+    """Return variables that ``command`` does not read, each with the similar setting."""
+    known = [each.envvar for each in command.params if isinstance(each.envvar, str)]
+    plain = {name.replace("_", ""): name for name in known}
+    found = []
+    for name in sorted(os.environ):
+        if name.startswith("QUORATE_") and name not in known:
+            alike = difflib.get_close_matches(name.replace("_", ""), plain, 1, ALIKE)
+            found += [(name, plain[alike[0]])] if alike else []
+    return found
+
+
+WORDS: Final = {str: "text", bool: "true or false", dict: "a table", int: "an integer"}

@@ -1,0 +1,1 @@
+"""Helpers that write output: text and JSON formats, tables, and logs."""

@@ -1,0 +1,1 @@
+"""Helpers for child processes and signals."""

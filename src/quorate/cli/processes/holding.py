@@ -1,0 +1,205 @@
+"""Run a command while a lock is held: forward signals to it, end it if the lock is lost, and return its exit code.
+
+This module controls the supervisor process, which runs the command. It does not use the cluster: it gets the remaining
+time of the lock, and a notifier for its loss.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import select
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+from typing import Any, Final
+
+from quorate.cli.processes.supervisor import Supervisor, now
+
+__all__ = ["EX_TEMPFAIL", "EX_UNAVAILABLE", "Notifier", "run_held"]
+
+EX_UNAVAILABLE: Final = 69
+"""The exit code if no node answers, as in flock(1) and sysexits.h."""
+EX_TEMPFAIL: Final = 75
+"""The exit code if the lock was lost and the command was ended. In sysexits.h it means "try again later"."""
+FORWARDED: Final = (
+    signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH,
+)  # fmt: skip
+
+Tell = Callable[..., object]
+
+
+class Notifier:
+    """Passes signals and notifications from other threads as bytes of one descriptor. A context manager."""
+
+    def __init__(self) -> None:
+        self._read_end, self._write_end = os.pipe()
+        for each in (self._read_end, self._write_end):
+            os.set_blocking(each, False)
+        self.reason: str | None = None
+        """The reason of the first notification, or None."""
+
+    def fileno(self) -> int:
+        return self._read_end
+
+    def notify(self, reason: str) -> None:
+        """Notify the main thread. Any thread may call it."""
+        self.reason = self.reason or reason
+        with contextlib.suppress(OSError):  # if the pipe is full, the main thread wakes anyway
+            os.write(self._write_end, b"\0")
+
+    def signals_received(self) -> list[int]:
+        """Return the signals since the last call."""
+        with contextlib.suppress(BlockingIOError):
+            return [number for number in os.read(self._read_end, 4096) if number]
+        return []
+
+    @contextlib.contextmanager
+    def signals(self) -> Iterator[None]:
+        """Receive the signals that would end this process. Ignored ones stay ignored."""
+        before = {number: signal.getsignal(number) for number in FORWARDED}
+        wake = signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
+        for number, handler in before.items():
+            if handler is not signal.SIG_IGN:
+                signal.signal(number, _ignore)
+        try:
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+            signal.set_wakeup_fd(wake)
+
+    def __enter__(self) -> Notifier:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        os.close(self._read_end)
+        os.close(self._write_end)
+
+
+def _ignore(number: int, frame: FrameType | None) -> None:
+    """Do nothing, because the wake-up descriptor receives the signal."""
+
+
+def run_held(
+    supervisor: Supervisor,
+    notifier: Notifier,
+    command: Sequence[str],
+    *,
+    environment: dict[str, str],
+    remaining: Callable[[], float],
+    lease: float,
+    grace: float,
+    tell: Tell,
+) -> int:
+    """Run the command until it ends, or until the lock is lost. Return the exit code for the shell.
+
+    ``remaining`` returns the seconds for which the lock is certainly held. ``tell(event, **fields)`` reports events.
+    """
+    with notifier.signals():
+        supervisor.run(command, {**os.environ, **environment}, until=now() + remaining(), grace=grace)
+        return _Run(supervisor, notifier, command, remaining, lease, tell).run()
+
+
+class _Run:
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        notifier: Notifier,
+        command: Sequence[str],
+        remaining: Callable[[], float],
+        lease: float,
+        tell: Tell,
+    ) -> None:
+        self.supervisor = supervisor
+        self.notifier = notifier
+        self.command = command
+        self.remaining = remaining
+        self.lease = lease
+        self.tell = tell
+        self.terminal = _own_terminal()
+        self.group = 0
+        self.lost = False
+
+    def run(self) -> int:
+        try:
+            while True:
+                select.select([self.supervisor.fileno(), self.notifier.fileno()], [], [], self.lease / 6)
+                code = self._turn()
+                if code is not None:
+                    return code
+        finally:
+            if self.terminal:
+                _take_terminal(os.getpgrp())
+
+    def _turn(self) -> int | None:
+        for number in self.notifier.signals_received():
+            self.supervisor.forward(number)
+        if self.notifier.reason is not None and not self.lost:
+            self._lose(self.notifier.reason)
+            self.supervisor.end()
+        elif not self.lost:
+            self.supervisor.hold(now() + self.remaining())
+        if select.select([self.supervisor.fileno()], [], [], 0)[0]:
+            for event in self.supervisor.events():
+                code = self._handle(event)
+                if code is not None:
+                    return code
+        return None
+
+    def _lose(self, reason: str) -> None:
+        self.lost = True
+        self.tell("lost", reason=reason)
+
+    def _handle(self, event: dict[str, Any]) -> int | None:
+        if "started" in event:
+            self.group = event["started"]
+            self.tell("started", process=self.group)
+        if "failed" in event:
+            self.tell("failed", command=self.command[0], reason=os.strerror(event["failed"]))
+            return 127 if event["failed"] == errno.ENOENT else 126
+        if "late" in event and not self.lost:
+            self._lose("the cluster did not answer until its lease was about to expire")
+        if "stopped" in event and self.terminal:
+            self._stop_too()
+        if "exit" in event:
+            code: int = event["exit"] if event["exit"] >= 0 else 128 - event["exit"]
+            self.tell("ended", code=code)
+            return EX_TEMPFAIL if self.lost else code
+        if "gone" in event:
+            if self.group:
+                with contextlib.suppress(OSError):
+                    os.killpg(self.group, signal.SIGKILL)
+            self.tell("failed", command=self.command[0], reason="its supervisor process was killed")
+            return EX_TEMPFAIL
+        return None
+
+    def _stop_too(self) -> None:
+        """After Ctrl-Z, stop this process too and return the terminal to the shell. The lock ends with its lease."""
+        _take_terminal(os.getpgrp())
+        self.tell("stopped", lease=self.lease)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        # Here the shell has continued us, in the foreground or not.
+        if self.notifier.reason is None and self.remaining() > 0:
+            if _own_terminal():
+                _take_terminal(self.group)
+            self.supervisor.forward(signal.SIGCONT)
+
+
+def _own_terminal() -> bool:
+    """Return whether standard input is a terminal with this process in its foreground."""
+    try:
+        return os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def _take_terminal(group: int) -> None:
+    """Make a process group the foreground of the terminal, even from the background."""
+    before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    try:
+        with contextlib.suppress(OSError):
+            os.tcsetpgrp(0, group)
+    finally:
+        signal.signal(signal.SIGTTOU, before)
