@@ -142,8 +142,9 @@ def test_workers_can_be_managed_and_a_killed_one_is_restarted(program: Path, url
 def test_workers_end_with_the_command(program: Path, url: str) -> None:
     with Command("app", "run", "shop:app", "--workers=2", "--url", url, cwd=program) as command:
         processes = started(command, 2)
-        command.process.kill()
-        until(lambda: not any(map(is_alive, processes.values())))
+        assert [is_alive(process) for process in processes.values()] == [True, True]
+        assert command.end(signal.SIGKILL) == -signal.SIGKILL  # so the command had no chance to stop them
+        assert until(lambda: not any(map(is_alive, processes.values())))
 
 
 def test_worker_hands_over_its_slots_on_a_signal(program: Path, url: str) -> None:

@@ -11,12 +11,11 @@ from click.testing import CliRunner
 
 import quorate
 from quorate.cli import main
-from quorate.cli.inputs import options as _client
 
 
 def test_bench_measures_operations_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with quorate.local() as client:
-        monkeypatch.setattr(_client, "connect", lambda url: contextlib.nullcontext(client))
+        monkeypatch.setattr("quorate.cli.commands.bench.connect", lambda url: contextlib.nullcontext(client))
         client.put("mine", b"")
         arguments = ["bench", "--count", "20", "--window", "8", "--dir", str(tmp_path)]
         result = CliRunner().invoke(main, [*arguments, "--json"])

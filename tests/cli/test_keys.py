@@ -16,7 +16,6 @@ import quorate
 from cli.running import until
 from quorate.api.client import Client
 from quorate.cli import main
-from quorate.cli.inputs import options as _client
 from quorate.engine import messages
 from quorate.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -25,7 +24,8 @@ from quorate.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A cluster of one node in this process, which all commands use."""
     with quorate.local() as client:
-        monkeypatch.setattr(_client, "connect", lambda url: contextlib.nullcontext(client))
+        for command in ("keys", "limits", "members"):
+            monkeypatch.setattr(f"quorate.cli.commands.{command}.connect", lambda url: contextlib.nullcontext(client))
         yield client
 
 

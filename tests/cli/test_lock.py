@@ -149,7 +149,10 @@ def test_second_command_waits_for_the_first(cluster: ProcessCluster, client: quo
 
 def test_timed_out_wait_has_the_requested_exit_code(cluster: ProcessCluster, client: quorate.Client) -> None:
     with client.election("over").campaign(b"another"):
-        run(cluster.url, "elect", "over", "--timeout", "0.1", "-E", "9", "--", "true", code=9)
+        done = run(cluster.url, "elect", "over", "--timeout", "0.1", "-E", "9", "--", "echo", "ran", code=9)
+        assert done.stdout == ""
+        report = inspect(cluster.url, "elect", "over")
+        assert ([holder["value"] for holder in report["holders"]], report["waiters"]) == (["another"], [])
 
 
 def test_ended_wait_leaves_the_queue(cluster: ProcessCluster, client: quorate.Client, tmp_path: Path) -> None:

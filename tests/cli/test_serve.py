@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import io
 import json
 import logging
@@ -19,12 +18,12 @@ from click.testing import CliRunner, Result
 
 from cli.running import PATIENCE, Command, fetch, until
 from quorate.cli import main
-from quorate.cli.commands.serve.systemd import Notifier
+from quorate.cli.commands import serve as serve_module
+from quorate.cli.commands.serve.monitor import NodeMonitor
+from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.output.logs import begin
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NodeFailed
-
-serving = importlib.import_module("quorate.cli.commands.serve")  # the module and its command have the same name
 
 
 @pytest.fixture(autouse=True)
@@ -127,11 +126,11 @@ def test_systemd_is_notified(tmp_path: Path) -> None:
 
 
 def test_notifier_works_without_a_manager() -> None:
-    assert Notifier({}).watchdog == 0
-    Notifier({}).tell(READY="1")
-    Notifier({"NOTIFY_SOCKET": "nobody"}).tell(READY="1")
-    assert Notifier({"NOTIFY_SOCKET": "x", "WATCHDOG_USEC": "4000000"}).watchdog == 2.0
-    assert Notifier({"NOTIFY_SOCKET": "x", "WATCHDOG_USEC": "4000000", "WATCHDOG_PID": "1"}).watchdog == 0
+    assert SystemdNotifier({}).watchdog == 0
+    SystemdNotifier({}).notify(READY="1")
+    SystemdNotifier({"NOTIFY_SOCKET": "nobody"}).notify(READY="1")
+    assert SystemdNotifier({"NOTIFY_SOCKET": "x", "WATCHDOG_USEC": "4000000"}).watchdog == 2.0
+    assert SystemdNotifier({"NOTIFY_SOCKET": "x", "WATCHDOG_USEC": "4000000", "WATCHDOG_PID": "1"}).watchdog == 0
 
 
 # Settings
@@ -149,7 +148,7 @@ def started_nodes(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         calls.append((name, members, *(other[name] for name in ORDER), join, other["max_clients"]))
         raise ConfigError("enough")
 
-    monkeypatch.setattr(serving, "make_node", make)
+    monkeypatch.setattr(serve_module, "make_node", make)
     return calls
 
 
@@ -340,9 +339,9 @@ def test_an_unwritable_directory_is_refused_with_advice(tmp_path: Path) -> None:
 
 def test_errors_of_the_system_come_with_advice(tmp_path: Path) -> None:
     for number, advice in ((13, "make it accessible"), (30, "read-only"), (28, "free some disk space")):
-        with pytest.raises(ConfigError, match=f"data: .*{advice}"), serving.explained(Path("data")):
+        with pytest.raises(ConfigError, match=f"data: .*{advice}"), serve_module.explained(Path("data")):
             raise OSError(number, os.strerror(number))
-    with pytest.raises(OSError, match="too many"), serving.explained(None):
+    with pytest.raises(OSError, match="too many"), serve_module.explained(None):
         raise OSError(24, "too many open files")
 
 
@@ -372,17 +371,17 @@ class Node:
         }  # fmt: skip
 
 
-def test_watch_logs_only_changes() -> None:
+def test_monitor_logs_only_changes() -> None:
     stream = io.StringIO()
     node = Node()
-    watch = serving.Watch(node, begin(stream, level="info", form="text"), Notifier({}))  # type: ignore[arg-type]
-    watch.leaderless_since = 0.0
+    monitor = NodeMonitor(node, begin(stream, level="info", form="text"), SystemdNotifier({}))  # type: ignore[arg-type]
+    monitor.leaderless_since = 0.0
 
     def look(now: float, **changed: Any) -> list[str]:
         node.seen.update(changed)
         stream.seek(0)
         stream.truncate()
-        watch.look(node.seen, now)
+        monitor.check(node.seen, now)
         return [line.split(" ", 1)[1] for line in stream.getvalue().splitlines()]
 
     assert look(0.0) == []
@@ -409,8 +408,8 @@ def test_failed_node_ends_the_command_with_its_reason() -> None:
             return False
 
     stream = io.StringIO()
-    watch = serving.Watch(Failed(), begin(stream, level="info", form="text"), Notifier({}))  # type: ignore[arg-type]
-    assert watch.run(Never()) == 1  # type: ignore[arg-type]
+    monitor = NodeMonitor(Failed(), begin(stream, level="info", form="text"), SystemdNotifier({}))  # type: ignore[arg-type]
+    assert monitor.run(Never()) == 1  # type: ignore[arg-type]
     assert stream.getvalue().splitlines()[-1].endswith('ERROR the node failed node=a error="the disk is gone"')
 
 

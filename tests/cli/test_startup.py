@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -15,31 +16,38 @@ from quorate import cli
 from quorate.errors import InvalidArgument, NoQuorum, QuorateError
 
 
-def test_help_lists_every_command_without_loading_one() -> None:
+def run_fresh(*arguments: str, importing: Sequence[str] = ()) -> tuple[str, set[str]]:
+    """Run the command in a new interpreter. Return its output and the modules that it has loaded."""
     code = (
-        "import sys\n"
-        "from click.testing import CliRunner\n"
-        "from quorate.cli import COMMANDS, main\n"
-        "shown = CliRunner().invoke(main, ['--help']).output\n"
-        "assert all(name in shown for name in COMMANDS), shown\n"
-        "loaded = [name for name in sys.modules if name.startswith(('quorate.cli.', 'quorate.ring', 'rich'))]\n"
-        "assert not loaded, loaded\n"
+        f"import {', '.join(['sys', *importing])}\n"
+        "from quorate.cli import main\n"
+        "main(standalone_mode=False)\n"
+        "print(*sys.modules, file=sys.stderr)\n"
     )
-    subprocess.run([sys.executable, "-c", code], check=True)
+    done = subprocess.run([sys.executable, "-c", code, *arguments], check=True, capture_output=True, text=True)
+    return done.stdout, set(done.stderr.split())
+
+
+def test_help_lists_every_command_without_loading_one() -> None:
+    output, modules = run_fresh("--help")
+    assert [name for name in cli.COMMANDS if f"\n  {name} " not in output] == []
+    assert "quorate.cli" in modules
+    assert [name for name in modules if name.startswith(("quorate.cli.", "quorate.ring", "rich"))] == []
 
 
 def test_small_commands_load_neither_rich_nor_a_server() -> None:
-    code = (
-        "import sys\n"
-        "import quorate.cli.commands.keys, quorate.cli.commands.lock, quorate.cli.commands.serve, quorate.cli.commands.up\n"
-        "from click.testing import CliRunner\n"
-        "from quorate.cli import main\n"
-        "shown = CliRunner().invoke(main, ['ring', 'where', '--nodes', 'n1', 'key'])\n"
-        "assert shown.output == 'key\\tn1\\n', shown\n"
-        "loaded = sys.modules.keys() & {'rich', 'http.server', 'http.client', 'html'}\n"
-        "assert not loaded, loaded\n"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)
+    commands = [f"quorate.cli.commands.{name}" for name in ("keys", "lock", "serve", "up")]
+    output, modules = run_fresh("ring", "where", "--nodes", "n1", "key", importing=commands)
+    assert output == "key\tn1\n"
+    assert modules >= set(commands)
+    assert modules & {"rich", "http.server", "http.client", "html"} == set()
+
+
+def test_helpers_import_no_command() -> None:
+    package = Path(cli.__file__).parent
+    helpers = [path for path in package.glob("*/*.py") if path.parent.name != "commands"]
+    assert helpers
+    assert [path.name for path in helpers if "quorate.cli.commands" in path.read_text(encoding="utf-8")] == []
 
 
 @pytest.mark.parametrize("name", sorted(cli.COMMANDS))

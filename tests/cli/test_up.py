@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import io
 import json
 import os
@@ -21,8 +20,9 @@ from rich.console import Console
 
 from cli.running import PATIENCE, Command, invoke, is_alive, until
 from quorate.cli import main
-from quorate.cli.commands.up import nodes as _up_nodes
-from quorate.cli.data.cluster_directory import Home
+from quorate.cli.commands.up import views
+from quorate.cli.commands.up.nodes import last_line
+from quorate.cli.data.cluster_directory import ClusterDirectory
 from quorate.engine.python import python_module
 from quorate.errors import ConfigError
 
@@ -101,8 +101,9 @@ def test_nodes_end_with_a_killed_parent(tmp_path: Path) -> None:
     with Command(*UP, "--nodes", "2", cwd=tmp_path) as command:
         processes, leader = start(command)
         os.kill(processes[leader], signal.SIGSTOP)
-        command.end(signal.SIGKILL)
-        until(lambda: not [process for process in processes.values() if is_alive(process)])
+        assert [is_alive(process) for process in processes.values()] == [True, True]
+        assert command.end(signal.SIGKILL) == -signal.SIGKILL  # so the command had no chance to stop them
+        assert until(lambda: not any(map(is_alive, processes.values())))
 
 
 def test_output_has_lines_to_read_and_to_paste(tmp_path: Path) -> None:
@@ -185,15 +186,15 @@ def test_invalid_arguments_are_refused_with_advice(tmp_path: Path, monkeypatch: 
 
 def test_existing_cluster_is_reused_and_cannot_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with Home(Path("quorate-data"), nodes=2, port=0) as home:
-        assert home.is_new
-        addresses = [place.address for place in home.places]
+    with ClusterDirectory(Path("quorate-data"), nodes=2, port=0) as directory:
+        assert directory.is_new
+        addresses = [place.address for place in directory.nodes]
         assert f"quorate up is already running in quorate-data (process {os.getpid()})" in refused()
     assert "contains a cluster of 2 nodes, not 3; omit --nodes" in refused("--nodes", "3")
     assert "omit --port" in refused("--port", "1")
-    with Home(Path("quorate-data"), nodes=None, port=None) as home:
-        assert [place.address for place in home.places] == addresses
-        assert home.url == f"quorate://{','.join(addresses)}"
+    with ClusterDirectory(Path("quorate-data"), nodes=None, port=None) as directory:
+        assert [place.address for place in directory.nodes] == addresses
+        assert directory.url == f"quorate://{','.join(addresses)}"
 
     note = tmp_path / "quorate-data" / "quorate-up.json"
     for version, message in ((0, "an older"), (2, "a newer")):
@@ -204,42 +205,39 @@ def test_existing_cluster_is_reused_and_cannot_change(tmp_path: Path, monkeypatc
 
 
 def test_reserved_port_is_free_only_for_the_node(tmp_path: Path) -> None:
-    with Home(tmp_path / "x", nodes=1, port=0) as home, socket.socket() as node:
+    with ClusterDirectory(tmp_path / "x", nodes=1, port=0) as directory, socket.socket() as node:
         node.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        port = int(home.places[0].address.rpartition(":")[2])
+        port = int(directory.nodes[0].address.rpartition(":")[2])
         node.bind(("127.0.0.1", port))
         node.listen()
         with pytest.raises(ConfigError, match="already in use"):
-            Home(tmp_path / "y", nodes=1, port=port)
+            ClusterDirectory(tmp_path / "y", nodes=1, port=port)
 
 
 def test_live_view_shows_every_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = importlib.import_module("quorate.cli.commands.up")
     screen = io.StringIO()
-    monkeypatch.setattr(
-        module, "console", lambda: Console(file=screen, force_terminal=True, width=120, highlight=False)
-    )
+    monkeypatch.setattr(views, "console", lambda: Console(file=screen, force_terminal=True, width=120, highlight=False))
 
     class Process:
         pid = 4711
 
     class Child:
-        def __init__(self, place: Any, status: dict[str, Any]) -> None:
-            self.place, self.status, self.process = place, status, Process
+        def __init__(self, layout: Any, status: dict[str, Any]) -> None:
+            self.layout, self.status, self.process = layout, status, Process
 
     seen = {"role": "leader", "term": 7, "commit": 1234, "applied": 1230, "round_seconds": 0.00042}
-    with Home(tmp_path / "x", nodes=3, port=0) as home:
+    with ClusterDirectory(tmp_path / "x", nodes=3, port=0) as directory:
         running = type("Running", (), {})()
         running.children = [
-            Child(home.places[0], {**seen, "disk": {"sync_p99_us": 1500}}),
-            Child(home.places[1], {**seen, "role": "follower", "round_seconds": None, "disk": {"sync_p99_us": 0}}),
-            Child(home.places[2], {}),
+            Child(directory.nodes[0], {**seen, "disk": {"sync_p99_us": 1500}}),
+            Child(directory.nodes[1], {**seen, "role": "follower", "round_seconds": None, "disk": {"sync_p99_us": 0}}),
+            Child(directory.nodes[2], {}),
         ]
-        picture = module.Picture(home)
-        with picture.over(running):
-            picture.tell("ended", node="a", process=1, reason="killed by SIGKILL")
-            picture.tell("restarted", node="a", process=2)
-            picture.refresh()
+        view = views.TableView(directory)
+        with view.showing(running) as refresh:
+            view.report("ended", node="a", process=1, reason="killed by SIGKILL")
+            view.report("restarted", node="a", process=2)
+            refresh()
         shown = screen.getvalue()
     for text in (
         "leader",
@@ -249,8 +247,8 @@ def test_live_view_shows_every_node(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         "no quorum",
         "starting",
         "4711",
-        home.places[2].address,
-        home.short_url,
+        directory.nodes[2].address,
+        directory.short_url,
     ):
         assert text in shown
     assert "node a is down: process 1 was killed by SIGKILL" in shown
@@ -266,19 +264,33 @@ def test_nodes_import_nothing_from_the_current_directory(tmp_path: Path) -> None
 
 
 def test_lines_to_paste_fit_a_terminal(tmp_path: Path) -> None:
-    module = importlib.import_module("quorate.cli.commands.up")
-    with Home(tmp_path / "x", nodes=9, port=0) as home:
-        for line in module.hints(home)[:3]:
+    with ClusterDirectory(tmp_path / "x", nodes=9, port=0) as directory:
+        for line in views.hints(directory)[:3]:
             assert len(line) <= 80, line
 
 
 def test_last_line_comes_from_the_current_run(tmp_path: Path) -> None:
-    child = _up_nodes.Child.__new__(_up_nodes.Child)
-    with Home(tmp_path / "x", nodes=1, port=0) as home:
-        object.__setattr__(child, "place", home.places[0])
-        child.log_begins = 0
-        assert child.last_words() == ""
-        home.places[0].log.write_text("before\nnow\n\n", encoding="utf-8")
-        assert child.last_words() == "now"
-        child.log_begins = 20
-        assert child.last_words() == ""
+    log = tmp_path / "a.log"
+    assert last_line(log, 0) == ""
+    log.write_text("before\nnow\n\n", encoding="utf-8")
+    assert last_line(log, 0) == "now"
+    assert last_line(log, 20) == ""
+
+
+@pytest.mark.slow
+def test_console_imports_nothing_from_the_current_directory(tmp_path: Path) -> None:
+    (tmp_path / "secrets.py").write_text("raise SystemExit('the wrong secrets')")
+    command = [*python_module("quorate"), *UP, "--nodes", "1", "--console", "--", "true"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
+    assert done.returncode == 0, done.stderr
+    assert '"event": "console"' in done.stdout
+
+
+def test_node_killed_by_a_signal_without_a_name_is_restarted(tmp_path: Path) -> None:
+    number = signal.SIGRTMIN + 1
+    with Command(*UP, "--nodes", "1", cwd=tmp_path) as command:
+        processes, leader = start(command)
+        os.kill(processes[leader], number)
+        assert command.event("ended")["reason"] == f"killed by signal {number}"
+        assert command.event("restarted")["process"] != processes[leader]
+        assert command.end() == 0

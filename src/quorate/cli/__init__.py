@@ -49,7 +49,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
 }
 """The help is here too, so that ``quorate --help`` imports no command."""
 
-CALLERS_FAULT: Final = (InvalidArgument, LimitExceeded, ConfigError, EmptyRing)
+USAGE_ERRORS: Final = (InvalidArgument, LimitExceeded, ConfigError, EmptyRing)
 
 
 class LazyGroup(click.Group):
@@ -86,7 +86,7 @@ class LazyGroup(click.Group):
                 stream.reconfigure(errors="backslashreplace")  # characters that the terminal cannot show become escapes
         try:
             return super().invoke(ctx)
-        except CALLERS_FAULT as error:
+        except USAGE_ERRORS as error:
             raise click.UsageError(_message(error)) from error
         except QuorateError as error:
             raise click.ClickException(_message(error)) from error

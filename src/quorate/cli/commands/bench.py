@@ -23,8 +23,10 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from quorate.api import op
 from quorate.api.client import Client
-from quorate.cli.inputs.options import client_options, opened
-from quorate.cli.output.tables import console, print_json, table
+from quorate.api.connect import connect
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console, table
 from quorate.client.native import NativeBackend
 
 __all__ = ["bench"]
@@ -76,7 +78,7 @@ def bench(
     err = console(stderr=True)
     with (
         Progress(*columns, console=err, transient=True, disable=as_json or not err.is_terminal) as bar,
-        opened(url) as client,
+        connect(url) as client,
     ):
 
         def timed(what: str, step: Step, calls: int) -> None:

@@ -12,7 +12,10 @@ import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.text import Text
 
-from quorate.cli.output.tables import console, print_json, table, visible
+from quorate.cli import visible
+from quorate.cli.inputs.options import json_option
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console, table
 from quorate.storage.offline import Check, check_directory
 
 __all__ = ["check"]
@@ -22,7 +25,7 @@ FILES_WORTH_A_BAR = 4
 
 @click.command()
 @click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 def check(directory: Path, as_json: bool) -> None:
     """Verify the data directory of a stopped node, and print what it holds.
 

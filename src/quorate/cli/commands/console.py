@@ -1,4 +1,4 @@
-"""``quorate console``, and the option ``--console`` of other commands."""
+"""``quorate console``: serve the web console."""
 
 from __future__ import annotations
 
@@ -6,13 +6,10 @@ import contextlib
 import functools
 import importlib
 import json
-import os
 import secrets
 import signal
 import socket
-import subprocess
 import sys
-from collections.abc import Iterator
 from typing import Final
 
 import click
@@ -24,15 +21,11 @@ from quorate.cli.processes.parent import die_with_parent
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError
 
-__all__ = ["console", "console_beside", "console_option"]
+__all__ = ["console"]
 
 HOST: Final = "127.0.0.1"
 PORT: Final = 7490
 SURVEY_SECONDS: Final = 2.0
-
-console_option = click.option(
-    "--console", "with_console", is_flag=True, help="Also start a read-only web console, and print its link."
-)
 
 
 @click.command()
@@ -91,19 +84,3 @@ def _listen(text: str | None, insecure: bool) -> socket.socket:
             f"cannot listen on {address}: use {HOST}:PORT with an SSH tunnel, or --insecure in a container"
         )
     return listen_on(address, insecure=insecure)
-
-
-@contextlib.contextmanager
-def console_beside(url: str) -> Iterator[str]:
-    """Run a read-only console in a process of its own, and yield its link."""
-    command = [sys.executable, "-m", "quorate", "console", "--json", f"--parent={os.getpid()}"]
-    environment = {**os.environ, "QUORATE_URL": url}
-    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout is not None, "it is a pipe"
-            line = process.stdout.readline()
-            if not line:
-                raise ConfigError("the console did not start: correct the error above, or omit --console")
-            yield json.loads(line)["url"]
-        finally:
-            process.kill()  # it has nothing to save

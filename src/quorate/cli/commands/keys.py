@@ -13,9 +13,11 @@ from typing import Any, Final
 
 import click
 
+from quorate.api.connect import connect
 from quorate.api.watch import Event
-from quorate.cli.inputs.options import KEY, client_options, document, opened, readable
-from quorate.cli.output.tables import aligned, print_json
+from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.output.formats import document, print_json, readable
+from quorate.cli.output.tables import aligned
 from quorate.store import KeyValue
 
 __all__ = ["delete", "get", "put", "range_", "watch"]
@@ -51,7 +53,7 @@ def get(key: bytes, local: bool, url: str | None, timeout: float, as_json: bool)
 
     Exit codes: 0 printed; 1 the key does not exist, or the cluster did not answer.
     """
-    with opened(url) as client:
+    with connect(url) as client:
         found = client.get(key, consistency=_consistency(local), timeout=timeout)
     if found is None:
         raise click.ClickException(f"no such key: '{readable(key)}'")
@@ -86,7 +88,7 @@ def put(
     --if-revision does not hold.
     """
     data = _standard_input(key) if value is None else value
-    with opened(url) as client:
+    with connect(url) as client:
         if if_revision is None:
             revision = client.put(key, data, timeout=timeout)
         else:
@@ -135,7 +137,7 @@ def delete(key: bytes | None, prefix: bool, everything: bool, url: str | None, t
         raise click.UsageError("no KEY given; use --all to delete every key")
     if prefix and not key:
         raise click.UsageError("empty prefix, which matches every key; use --all to delete every key")
-    with opened(url) as client:
+    with connect(url) as client:
         if key is None:
             count = client.delete_range(timeout=timeout)
         elif prefix:
@@ -179,7 +181,7 @@ def range_(
     if prefix is not None and (start or end):
         raise click.UsageError("invalid range: give either --prefix, or START and END, not both")
     where = {"prefix": prefix} if prefix is not None else {"start": start, "end": end}
-    with opened(url) as client:
+    with connect(url) as client:
         if count:
             number = client.count(**where, consistency=_consistency(local), timeout=timeout)
             print_json({"count": number}) if as_json else click.echo(number)
@@ -239,7 +241,7 @@ def watch(
     """
     with (
         contextlib.suppress(KeyboardInterrupt),
-        opened(url) as client,
+        connect(url) as client,
         client.watch(key, prefix=prefix, revision=revision, timeout=timeout) as events,
     ):
         for number, event in enumerate(events, 1):

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.api.client import Client
+from quorate.api.connect import connect
 from quorate.api.limits import limit_named
-from quorate.cli.inputs.options import client_options, document, opened, readable
-from quorate.cli.output.tables import console, print_json, table
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.formats import document, print_json, readable
+from quorate.cli.output.tables import console, table
 from quorate.client.flow import run
 from quorate.engine.messages import ClientUse
 from quorate.errors import InvalidArgument
@@ -66,7 +68,7 @@ def limits(values: tuple[tuple[str, int], ...], clients: bool, url: str | None, 
 
         quorate limits session_keys=20,000 value_bytes=4MiB
     """
-    with opened(url) as client:
+    with connect(url) as client:
         if values:
             client.set_limits(timeout=timeout, **dict(values))
         found = client.limits(timeout=timeout)

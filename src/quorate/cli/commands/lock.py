@@ -9,33 +9,34 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import socket
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from quorate.api.client import Client
-from quorate.cli.inputs.options import Seconds, document, opened, readable, url_option
+from quorate.api.connect import connect
+from quorate.cli import USAGE_ERRORS, visible
+from quorate.cli.inputs.options import Seconds, combine, url_option
 from quorate.cli.inputs.trailing_command import RunsCommand
-from quorate.cli.output.tables import console, print_json, table, visible
+from quorate.cli.output.formats import document, print_event, print_json, readable
+from quorate.cli.output.tables import console, table
 from quorate.cli.processes.holding import EX_TEMPFAIL, EX_UNAVAILABLE, Notifier, run_held
+from quorate.cli.processes.signals import TERMINATING, exit_on_signal, handling
 from quorate.cli.processes.supervisor import Supervisor
 from quorate.client.flow import run, seconds
 from quorate.client.keys import name_of
 from quorate.client.urls import VARIABLE
-from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, NotHappened, QuorateError, Rejected, SessionLost
+from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes.inspection import Claim, claims
 from quorate.recipes.options import lease_of
 
 __all__ = ["elect", "lock"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 RUNS: Final = b".quorate/run/"
 """The prefix of the keys with the last start of each lock's COMMAND."""
@@ -46,7 +47,6 @@ GRACE_SHARE: Final = 0.2
 GRACE_SHARE_MAX: Final = 0.5
 """The maximum grace, as a share of the lease. With more, TERM could be sent between two normal renewals."""
 SHOW_SECONDS: Final = 0.5
-ENDING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
 class Unavailable(click.ClickException):
@@ -61,34 +61,29 @@ class Lost(click.ClickException):
     exit_code = EX_TEMPFAIL
 
 
-def hold_options(function: F) -> F:
-    """What both commands take."""
-    options = (
-        url_option,
-        click.option(
-            "-n", "--nb", "--nonblock", "nonblock", is_flag=True, help="Fail immediately if another process holds it."
-        ),
-        click.option(
-            "-w", "--wait", "--timeout", "timeout", type=Seconds(), metavar="SECONDS",
-            help="Give up after this many seconds.  [default: wait]",
-        ),
-        click.option(
-            "-E", "--conflict-exit-code", type=click.IntRange(0, 255), default=1, show_default=True, metavar="N",
-            help="Exit code if another process holds it.",
-        ),
-        click.option(
-            "--lease", type=Seconds(), default=LEASE, show_default=True, metavar="SECONDS",
-            help="Maximum time that others wait after this host has failed.",
-        ),
-        click.option(
-            "--grace", type=Seconds(), metavar="SECONDS",
-            help="Time between SIGTERM and SIGKILL, at most half of the lease.  [default: a fifth of the lease]",
-        ),
-        click.option("--json", "as_json", is_flag=True, help="Report events as JSON on standard error."),
-    )  # fmt: skip
-    for option in reversed(options):
-        function = option(function)
-    return function
+hold_options = combine(
+    url_option,
+    click.option(
+        "-n", "--nb", "--nonblock", "nonblock", is_flag=True, help="Fail immediately if another process holds it."
+    ),
+    click.option(
+        "-w", "--wait", "--timeout", "timeout", type=Seconds(), metavar="SECONDS",
+        help="Give up after this many seconds.  [default: wait]",
+    ),
+    click.option(
+        "-E", "--conflict-exit-code", type=click.IntRange(0, 255), default=1, show_default=True, metavar="N",
+        help="Exit code if another process holds it.",
+    ),
+    click.option(
+        "--lease", type=Seconds(), default=LEASE, show_default=True, metavar="SECONDS",
+        help="Maximum time that others wait after this host has failed.",
+    ),
+    click.option(
+        "--grace", type=Seconds(), metavar="SECONDS",
+        help="Time between SIGTERM and SIGKILL, at most half of the lease.  [default: a fifth of the lease]",
+    ),
+    click.option("--json", "as_json", is_flag=True, help="Report events as JSON on standard error."),
+)  # fmt: skip
 
 
 class Taken:
@@ -114,7 +109,7 @@ class Reporter:
     def tell(self, event: str, **fields: Any) -> None:
         """Report an event. On a terminal, only events that users cannot see otherwise are shown."""
         if self.as_json:
-            click.echo(json.dumps({"event": event, **fields}, ensure_ascii=False), err=True)
+            print_event(event, err=True, **fields)
         elif event == "lost":
             click.echo(f"quorate: {self.what} was lost: {fields['reason']}", err=True)
         elif event == "failed":
@@ -175,7 +170,8 @@ class Hold:
         """Run the whole command, and return its exit code."""
         with Supervisor() as supervisor, Notifier() as notifier:  # fork the supervisor before any thread starts
             try:
-                with _ended_by_signals(), opened(self.url) as client:
+                # A signal interrupts the wait with an exception, which withdraws the request for the lock.
+                with handling(TERMINATING, exit_on_signal, keep_ignored=True), connect(self.url) as client:
                     taken = self._wait(client, notifier)
                     if taken is None:
                         return self.conflict_exit_code
@@ -185,7 +181,7 @@ class Hold:
                     code = self._run_command(supervisor, notifier, taken)
                     # The command may have continued for a moment without the lock.
                     return code if self._release(taken, told=code == EX_TEMPFAIL) else EX_TEMPFAIL
-            except (InvalidArgument, LimitExceeded, ConfigError):
+            except USAGE_ERRORS:
                 raise
             except Rejected as error:
                 raise click.UsageError(visible(str(error))) from error
@@ -294,24 +290,6 @@ def _when(claim: Claim) -> str:
     return f"{claim.since.astimezone():%Y-%m-%d %H:%M:%S}"
 
 
-@contextlib.contextmanager
-def _ended_by_signals() -> Iterator[None]:
-    """Signals end the wait like an error, so that it is withdrawn; with the exit code that shells use."""
-
-    def end(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(128 + number)
-
-    before = {number: signal.getsignal(number) for number in ENDING}
-    for number, handler in before.items():
-        if handler is not signal.SIG_IGN:
-            signal.signal(number, end)
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
 @click.command(cls=RunsCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -346,7 +324,7 @@ def lock(
             raise click.UsageError(
                 "--force-release cannot be combined with COMMAND: it releases the lock of another holder"
             )
-        with opened(options["url"]) as client:
+        with connect(options["url"]) as client:
             client.lock(os.fsencode(name)).force_release(force_release)
     elif command:
         hold = Hold(f"the lock '{visible(name)}'", name, command, take, once_per=once_per, **options)
@@ -385,7 +363,7 @@ def elect(name: str, command: tuple[str, ...], value: str | None, **options: Any
 
 def _show(name: str, options: dict[str, Any]) -> None:
     """Who holds it and who waits."""
-    with opened(options["url"]) as client:
+    with connect(options["url"]) as client:
         found = _claims(client, name)
     if options["as_json"]:
         print_json(

@@ -6,8 +6,11 @@ import dataclasses
 
 import click
 
-from quorate.cli.inputs.options import client_options, opened
-from quorate.cli.output.tables import console, fitted, print_json, visible
+from quorate.api.connect import connect
+from quorate.cli import visible
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.formats import print_json, report_done
+from quorate.cli.output.tables import console, fitted
 
 __all__ = ["members", "transfer"]
 
@@ -30,7 +33,7 @@ def members() -> None:
 @client_options
 def list_(url: str | None, timeout: float, as_json: bool) -> None:
     """List the members, with voters and the leader."""
-    with opened(url) as client:
+    with connect(url) as client:
         found = client.members(timeout=timeout)
     if as_json:
         print_json({"members": [dataclasses.asdict(each) for each in found]})
@@ -64,9 +67,9 @@ def add(name: str, address: str, promote: bool, url: str | None, timeout: float,
     Start it with `quorate serve --name NAME --join …` and an empty data directory, before or after this command. You
     can repeat the command after an error.
     """
-    with opened(url) as client:
+    with connect(url) as client:
         client.add_member(name, address, promote=promote, timeout=timeout)
-    _done(
+    report_done(
         as_json,
         f"{name} is a voter now"
         if promote
@@ -84,9 +87,9 @@ def replace(old: str, new: str, address: str, url: str | None, timeout: float, a
 
     Start NEW as for `members add`. It votes when it has caught up.
     """
-    with opened(url) as client:
+    with connect(url) as client:
         client.replace_member(old, new, address, timeout=timeout)
-    _done(as_json, f"{new} is a voter now and replaces {old}; remove the data directory of {old}")
+    report_done(as_json, f"{new} is a voter now and replaces {old}; remove the data directory of {old}")
 
 
 @members.command()
@@ -94,9 +97,9 @@ def replace(old: str, new: str, address: str, url: str | None, timeout: float, a
 @client_options
 def promote(name: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Make a learner a voter."""
-    with opened(url) as client:
+    with connect(url) as client:
         client.promote_member(name, timeout=timeout)
-    _done(as_json, f"{name} is a voter now")
+    report_done(as_json, f"{name} is a voter now")
 
 
 @members.command()
@@ -104,9 +107,9 @@ def promote(name: str, url: str | None, timeout: float, as_json: bool) -> None:
 @client_options
 def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Remove a member. Then stop its process; its data directory is of no more use."""
-    with opened(url) as client:
+    with connect(url) as client:
         client.remove_member(name, timeout=timeout)
-    _done(as_json, f"{name} was removed; stop its process, and remove its data directory")
+    report_done(as_json, f"{name} was removed; stop its process, and remove its data directory")
 
 
 @members.command()
@@ -115,9 +118,9 @@ def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
 @client_options
 def address(name: str, address: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Announce that the member NAME has moved to ADDRESS."""
-    with opened(url) as client:
+    with connect(url) as client:
         client.change_address(name, address, timeout=timeout)
-    _done(as_json, f"the address of {name} is {address} now")
+    report_done(as_json, f"the address of {name} is {address} now")
 
 
 @click.command()
@@ -125,16 +128,9 @@ def address(name: str, address: str, url: str | None, timeout: float, as_json: b
 @client_options
 def transfer(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
     """Make NAME the leader, or the member with the most complete log."""
-    with opened(url) as client:
+    with connect(url) as client:
         leader = client.transfer_leadership(name, timeout=timeout)
     if as_json:
         print_json({"leader": leader})
     else:
         click.echo(f"{visible(leader)} is the leader now")
-
-
-def _done(as_json: bool, words: str) -> None:
-    if as_json:
-        print_json({"done": True})
-    else:
-        console().print(visible(words))

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.output.tables import console, print_json
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console
 from quorate.storage.directory import Identity
 from quorate.storage.offline import clock_index
 from quorate.storage.offline import recover as recover_directory

@@ -14,8 +14,10 @@ from urllib.parse import quote, unquote
 
 import click
 
+from quorate.cli import visible
+from quorate.cli.inputs.options import json_option
 from quorate.cli.inputs.settings import PathOption, setting
-from quorate.cli.output.tables import print_json, visible
+from quorate.cli.output.formats import print_json
 from quorate.engine._engine import Secret
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -136,7 +138,7 @@ def rights_in_words(identity: str | None) -> str:
 
 @secret.command()
 @click.argument("file", type=PathOption())
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 def show(file: Path, as_json: bool) -> None:
     """Show what FILE allows, without the key itself.
 

@@ -9,29 +9,30 @@ import contextlib
 import json
 import os
 import re
-import signal
 import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import click
 
 from quorate.api.client import Client
-from quorate.cli.inputs.options import Seconds, client_options, opened, readable
+from quorate.api.connect import connect
+from quorate.cli import USAGE_ERRORS, visible
+from quorate.cli.inputs.options import Seconds, client_options, combine
 from quorate.cli.inputs.trailing_command import RunsCommand
-from quorate.cli.output.tables import aligned, print_json, visible
+from quorate.cli.output.formats import print_event, print_json, readable
+from quorate.cli.output.tables import aligned
 from quorate.cli.processes.holding import EX_UNAVAILABLE, Notifier, run_held
-from quorate.cli.processes.signals import Signals
+from quorate.cli.processes.signals import TERMINATING, Signals
 from quorate.cli.processes.supervisor import Supervisor
 from quorate.client.urls import VARIABLE
 from quorate.engine.addresses import parse_address
-from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, QuorateError
+from quorate.errors import ConfigError, QuorateError
 from quorate.services import Check, HTTPCheck, Instance, TCPCheck
 
 __all__ = ["services"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 GRACE: Final = 10.0
 """Seconds that a COMMAND has to end if this process is killed."""
@@ -52,7 +53,7 @@ def list_(name: str | None, url: str | None, timeout: float, as_json: bool) -> N
 
     Exit codes: 0 listed; 1 no instance of NAME is available, or the cluster did not answer.
     """
-    with opened(url) as client:
+    with connect(url) as client:
         found = client.services.discover(name, include_unavailable=True, timeout=timeout)
     if as_json:
         print_json({"instances": [_described(each) for each in found]})
@@ -86,7 +87,7 @@ def watch(name: str | None, prometheus: Path | None, url: str | None, timeout: f
     before: dict[tuple[str, str], Instance] = {}
     with (
         contextlib.suppress(KeyboardInterrupt),
-        opened(url) as client,
+        connect(url) as client,
         client.services.watch(name, timeout=timeout) as states,
     ):
         for instances in states:
@@ -155,27 +156,22 @@ def _write_targets(path: Path, instances: Iterable[Instance]) -> None:
         raise
 
 
-def registration_options(function: F) -> F:
-    """What both commands that register take."""
-    options = (
-        click.option("--tag", "tags", multiple=True, help="Tag that clients can select. Can be repeated."),
-        click.option("--meta", "metadata", multiple=True, metavar="KEY=VALUE", help="Metadata. Can be repeated."),
-        click.option("--weight", type=float, default=1.0, show_default=True, help="Relative share of the requests."),
-        click.option("--http", metavar="PATH", help="Check with GET PATH instead of connecting to the port."),
-        click.option("--no-check", is_flag=True, help="Do not check; the instance always counts as available."),
-        click.option(
-            "--interval", type=Seconds(0.0, min_open=True), default=5.0, show_default=True, metavar="SECONDS",
-            help="Time between two checks.",
-        ),
-        click.option(
-            "--drain", type=Seconds(0.0), default=1.0, show_default=True, metavar="SECONDS",
-            help="Time between announcing the end and ending, so that clients can switch to other instances.",
-        ),
-        client_options,
-    )  # fmt: skip
-    for option in reversed(options):
-        function = option(function)
-    return function
+registration_options = combine(
+    click.option("--tag", "tags", multiple=True, help="Tag that clients can select. Can be repeated."),
+    click.option("--meta", "metadata", multiple=True, metavar="KEY=VALUE", help="Metadata. Can be repeated."),
+    click.option("--weight", type=float, default=1.0, show_default=True, help="Relative share of the requests."),
+    click.option("--http", metavar="PATH", help="Check with GET PATH instead of connecting to the port."),
+    click.option("--no-check", is_flag=True, help="Do not check; the instance always counts as available."),
+    click.option(
+        "--interval", type=Seconds(0.0, min_open=True), default=5.0, show_default=True, metavar="SECONDS",
+        help="Time between two checks.",
+    ),
+    click.option(
+        "--drain", type=Seconds(0.0), default=1.0, show_default=True, metavar="SECONDS",
+        help="Time between announcing the end and ending, so that clients can switch to other instances.",
+    ),
+    client_options,
+)  # fmt: skip
 
 
 @services.command()
@@ -188,7 +184,7 @@ def register(name: str, address: str, url: str | None, drain: float, as_json: bo
     The address is checked from this machine: others find the instance while the port accepts connections.
     """
     place = _place(address)
-    with Signals() as signals, opened(url) as client, _registered(client, name, place, options) as registration:
+    with Signals() as signals, connect(url) as client, _registered(client, name, place, options) as registration:
         click.echo(visible(f"registered {registration.instance} as {name}"))
         while not signals.wait(LOOK):
             pass
@@ -215,13 +211,13 @@ def run(
     supervisor = _DrainingSupervisor()  # it is forked, so nothing may have begun a thread
     with supervisor, Notifier() as notifier:
         try:
-            with opened(url) as client, _registered(client, name, place, options) as registration:
+            with connect(url) as client, _registered(client, name, place, options) as registration:
                 supervisor.drain = lambda: registration.drain(drain)
                 code = run_held(
                     supervisor, notifier, command, environment={VARIABLE: url} if url else {},
                     remaining=lambda: FOREVER, lease=LOOK, grace=GRACE, tell=_Reporter(as_json).tell,
                 )  # fmt: skip
-        except (InvalidArgument, LimitExceeded, ConfigError):
+        except USAGE_ERRORS:
             raise
         except QuorateError as error:
             click.echo(f"Error: {visible(str(error))}", err=True)
@@ -237,7 +233,7 @@ class _DrainingSupervisor(Supervisor):
 
     def forward(self, number: int) -> None:
         """Pass a signal on."""
-        if number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP) and self.drain is not None:
+        if number in TERMINATING and self.drain is not None:
             drain, self.drain = self.drain, None
             with contextlib.suppress(QuorateError):  # nobody can be told now
                 drain()
@@ -252,7 +248,7 @@ class _Reporter:
 
     def tell(self, event: str, **fields: Any) -> None:
         if self._as_json:
-            click.echo(json.dumps({"event": event, **fields}, ensure_ascii=False), err=True)
+            print_event(event, err=True, **fields)
         elif event == "failed":
             click.echo(f"quorate: {visible(fields['command'])}: {fields['reason']}", err=True)
 

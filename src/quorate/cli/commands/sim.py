@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorate.cli.inputs.options import json_option
+
 if TYPE_CHECKING:
     from quorate.testing.simulation.seeds import Outcome
 
@@ -66,7 +68,7 @@ class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  
 @click.option("--mutation", help="Reintroduce a known bug (debug builds only).")
 @click.option("--fail-fast", "-x", is_flag=True, help="Stop at the first seed that fails.")
 @click.option("--transcript", is_flag=True, help="Print the last steps of each node of a failed run.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 @click.pass_context
 def sim(
     ctx: click.Context,

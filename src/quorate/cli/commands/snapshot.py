@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import signal
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -13,10 +12,12 @@ import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
 from quorate.cli.data.backup import save_running
-from quorate.cli.inputs.options import Seconds, url_option
+from quorate.cli.inputs.options import Seconds, json_option, url_option
 from quorate.cli.inputs.settings import PathOption
 from quorate.cli.inputs.text import words
-from quorate.cli.output.tables import console, print_json
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console
+from quorate.cli.processes.signals import exit_on_signal, handling
 from quorate.client.urls import parse_url
 from quorate.storage._storage import open_reader
 from quorate.storage.meta import SnapshotMeta
@@ -45,7 +46,7 @@ def snapshot() -> None:
     show_default=True,
     help="Give up on a member that does not answer for this many seconds.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 @click.pass_context
 def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: float, as_json: bool) -> None:
     """Save a running cluster, or the data DIRECTORY of a stopped node, to a new FILE, and verify the file.
@@ -85,18 +86,16 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
     """Save a running cluster, with a progress bar on a terminal."""
     out = console(stderr=True)
     columns = "saving", BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn()
-    # Exit by an exception, so that the unfinished file is deleted.
-    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    try:
-        with Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars:
-            task = bars.add_task("saving", total=None)
+    with (
+        handling([signal.SIGTERM], exit_on_signal),  # so that the unfinished file is deleted
+        Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars,
+    ):
+        task = bars.add_task("saving", total=None)
 
-            def show(done: int, total: int) -> None:
-                bars.update(task, completed=done, total=total)
+        def show(done: int, total: int) -> None:
+            bars.update(task, completed=done, total=total)
 
-            return save_running(parse_url(url), file, timeout=timeout, progress=show)
-    finally:
-        signal.signal(signal.SIGTERM, handler)
+        return save_running(parse_url(url), file, timeout=timeout, progress=show)
 
 
 @snapshot.command()
@@ -119,7 +118,7 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
     metavar="HEX",
     help="Id of the new cluster, 32 hexadecimal digits; the same for each node.  [default: a new one]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 def restore(
     file: Path,
     directory: Path,

@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from quorate.api.connect import connect
 from quorate.backends.urls import is_service_url
-from quorate.cli.inputs.options import client_options, opened
-from quorate.cli.output.tables import console, fitted, print_json, visible
+from quorate.cli import visible
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console, fitted
 from quorate.client._client import NativeClient
 from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, decode_status
@@ -89,7 +92,7 @@ def _reasons(found: list[dict[str, Any]]) -> str:
 
 def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json: bool) -> None:
     """What a client knows of ZooKeeper, Consul or etcd."""
-    with opened(url) as client:
+    with connect(url) as client:
         service = client.capabilities.service
         if prometheus:
             raise Unsupported(f"{service} has its own metrics for Prometheus")

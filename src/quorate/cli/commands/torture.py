@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import secrets
 import signal
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 from rich.text import Text
 
-from quorate.cli.output.tables import console, print_json, table, visible
+from quorate.cli import visible
+from quorate.cli.inputs.options import json_option
+from quorate.cli.output.formats import print_json
+from quorate.cli.output.tables import console, table
+from quorate.cli.processes.signals import exit_on_signal
 from quorate.errors import NodeFailed, NoQuorum
 
 if TYPE_CHECKING:
@@ -54,7 +57,7 @@ DETAIL_SHOWN = 1500
     help="Check a saved history instead of running a cluster.",
 )  # fmt: skip
 @click.option("--stale-reads", is_flag=True, help="Break the clients on purpose, to show that the checks notice.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 @click.pass_context
 def torture(
     ctx: click.Context,
@@ -115,7 +118,7 @@ def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
 
     host.private_mounts()
     # Let SIGTERM end the run as Ctrl-C does, with all its processes.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    signal.signal(signal.SIGTERM, exit_on_signal)
     err = console(stderr=True)
     if as_json or not err.is_terminal:
         if not as_json:

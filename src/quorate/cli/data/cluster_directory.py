@@ -20,19 +20,19 @@ from typing import Any, Final
 from quorate.errors import ConfigError
 from quorate.version import __version__
 
-__all__ = ["DIRECTORY", "NAMES", "Home", "Place", "running_url"]
+__all__ = ["DEFAULT_DIRECTORY", "NODE_NAMES", "ClusterDirectory", "NodeLayout", "running_url"]
 
-DIRECTORY: Final = "quorate-data"
+DEFAULT_DIRECTORY: Final = "quorate-data"
 """The default directory."""
-NAMES: Final = "abcdefghi"
+NODE_NAMES: Final = "abcdefghi"
 FORMAT: Final = 1
 """The format of the file. Another format belongs to another version of Quorate."""
-NOTE: Final = "quorate-up.json"
+MANIFEST: Final = "quorate-up.json"
 HOST: Final = "127.0.0.1"
 
 
 @dataclass(frozen=True)
-class Place:
+class NodeLayout:
     """The directory and address of a node."""
 
     name: str
@@ -41,7 +41,7 @@ class Place:
     log: Path
 
 
-class Home:
+class ClusterDirectory:
     """The locked directory with its reserved ports. A context manager.
 
     ``port`` is that of the first node, and the others follow. 0 lets the system choose, and None uses those of the
@@ -56,9 +56,9 @@ class Home:
             with _explained(path):
                 self.is_new = self._open()
             ports = self._ports(nodes, port)
-            self.places: Final = [
-                Place(name, f"{HOST}:{each}", path / name, path / f"{name}.log")
-                for name, each in zip(NAMES, ports, strict=False)
+            self.nodes: Final = [
+                NodeLayout(name, f"{HOST}:{each}", path / name, path / f"{name}.log")
+                for name, each in zip(NODE_NAMES, ports, strict=False)
             ]
             if self.is_new:
                 with _explained(path):
@@ -72,7 +72,7 @@ class Home:
         if self.path.exists() and not self.path.is_dir():
             raise ConfigError(f"{self.path} is a file; choose another --dir")
         self.path.mkdir(parents=True, exist_ok=True)
-        is_new = not (self.path / NOTE).exists()
+        is_new = not (self.path / MANIFEST).exists()
         others = {each.name for each in self.path.iterdir()} - {"LOCK"}
         if is_new and others:
             raise ConfigError(
@@ -112,7 +112,7 @@ class Home:
         return [self._reserve(each) for each in ports]
 
     def _read(self) -> list[int]:
-        path = self.path / NOTE
+        path = self.path / MANIFEST
         try:
             note = json.loads(path.read_bytes())
             made, version = int(note["format"]), str(note["version"])
@@ -130,9 +130,9 @@ class Home:
         return ports
 
     def _write(self, note: dict[str, Any]) -> None:
-        new = self.path / f"{NOTE}.new"
+        new = self.path / f"{MANIFEST}.new"
         new.write_text(json.dumps(note) + "\n", encoding="utf-8")
-        new.replace(self.path / NOTE)
+        new.replace(self.path / MANIFEST)
 
     def _reserve(self, port: int) -> int:
         made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -153,12 +153,12 @@ class Home:
     @property
     def url(self) -> str:
         """The URL for clients."""
-        return _url(each.address for each in self.places)
+        return _url(each.address for each in self.nodes)
 
     @property
     def short_url(self) -> str:
         """The URL with only two nodes, so that it fits on a line. Clients find the other nodes."""
-        return _url(each.address for each in self.places[:2])
+        return _url(each.address for each in self.nodes[:2])
 
     @property
     def mebibytes(self) -> float:
@@ -178,7 +178,7 @@ class Home:
             os.close(self._lock)
             self._lock = -1
 
-    def __enter__(self) -> Home:
+    def __enter__(self) -> ClusterDirectory:
         return self
 
     def __exit__(
@@ -191,14 +191,14 @@ def _url(addresses: Iterable[str]) -> str:
     return "quorate://" + ",".join(addresses)
 
 
-def running_url(path: Path = Path(DIRECTORY)) -> str | None:
+def running_url(path: Path = Path(DEFAULT_DIRECTORY)) -> str | None:
     """Return the URL of the running cluster of `quorate up` in this directory, or None."""
     try:
         with (path / "LOCK").open("rb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                note = json.loads((path / NOTE).read_bytes())
+                note = json.loads((path / MANIFEST).read_bytes())
                 return _url(f"{HOST}:{int(port)}" for port in note["ports"])
     except (OSError, ValueError, KeyError, TypeError):
         pass  # there is no usable cluster, and the caller explains how to choose one

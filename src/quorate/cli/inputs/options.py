@@ -1,11 +1,7 @@
-"""Shared code of commands that use a cluster: --url, --timeout and --json, a client, and readable output of bytes.
-
-It uses only the public client.
-"""
+"""Options and parameter types that several commands share."""
 
 from __future__ import annotations
 
-import base64
 import os
 import re
 from collections.abc import Callable
@@ -13,13 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from quorate.api.client import Client
-from quorate.api.connect import connect
 from quorate.cli.data.cluster_directory import running_url
-from quorate.cli.output.tables import visible
 from quorate.client.urls import VARIABLE
 
-__all__ = ["KEY", "Seconds", "client_options", "document", "opened", "readable", "url_option"]
+__all__ = ["KEY", "Seconds", "client_options", "combine", "console_option", "json_option", "url_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,54 +47,32 @@ class Seconds(click.FloatRange):
         return super().convert(value, param, ctx)
 
 
+def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that adds all these options, in this order."""
+
+    def decorate(function: F) -> F:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
 url_option = click.option(
     "--url", envvar=VARIABLE, default=running_url, metavar="URL",
     help="quorate://host:port,host:port.  [default: QUORATE_URL, or `quorate up` in this directory]",
 )  # fmt: skip
 
 
-def client_options(function: F) -> F:
-    """Add ``--url``, ``--timeout`` and ``--json``."""
-    options = (
-        url_option,
-        click.option(
-            "--timeout", type=Seconds(0.0, 86400.0, min_open=True), default=5.0, show_default=True,
-            help="Give up after this many seconds.",
-        ),
-        click.option("--json", "as_json", is_flag=True, help="Print JSON for programs."),
-    )  # fmt: skip
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def opened(url: str | None) -> Client:
-    """Return a client of the cluster. Raise ConfigError with advice if no cluster is given."""
-    return connect(url)
-
-
-def readable(data: bytes) -> str:
-    """Return bytes as one line that cannot control a terminal. Text is unchanged, and the rest becomes escapes.
-
-    >>> readable("Zoë".encode()), readable(b"\\xff\\x1b[2J")
-    ('Zoë', '\\\\xff\\\\x1b[2J')
-    """
-    return visible(data.decode("utf-8", errors="backslashreplace"))
-
-
-def document(**fields: Any) -> dict[str, Any]:
-    """Return fields for JSON. Bytes become text if they are UTF-8, and otherwise ``name_base64``.
-
-    >>> document(key=b"a", value=b"\\xff", revision=3)
-    {'key': 'a', 'value_base64': '/w==', 'revision': 3}
-    """
-    made: dict[str, Any] = {}
-    for name, value in fields.items():
-        if not isinstance(value, bytes):
-            made[name] = value
-            continue
-        try:
-            made[name] = value.decode()
-        except UnicodeDecodeError:
-            made[f"{name}_base64"] = base64.b64encode(value).decode()
-    return made
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+client_options = combine(
+    url_option,
+    click.option(
+        "--timeout", type=Seconds(0.0, 86400.0, min_open=True), default=5.0, show_default=True,
+        help="Give up after this many seconds.",
+    ),
+    json_option,
+)  # fmt: skip
+console_option = click.option(
+    "--console", "with_console", is_flag=True, help="Also start a read-only web console, and print its link."
+)

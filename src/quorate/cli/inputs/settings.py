@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from quorate.cli.inputs.text import decoded, words
+from quorate.cli.inputs.text import words
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError
+from quorate.mapping.text import decoded
 
-__all__ = ["MembersOption", "PathOption", "RaftOption", "misspelt", "raft_config", "read_file", "setting"]
+__all__ = ["MembersOption", "PathOption", "RaftOption", "misspelt", "read_file", "setting"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -124,11 +125,6 @@ class RaftOption(RaftType):
         except (ValueError, KeyError):
             wanted = {bool: "true or false", int: "an integer", float: "a number"}[kind]
             return self.fail(f"invalid value {text!r} for {name}: expected {wanted}", param, ctx)
-
-
-def raft_config(pairs: tuple[tuple[str, Any], ...]) -> RaftConfig:
-    """Return the settings with defaults. Raise ConfigError if they conflict."""
-    return RaftConfig(**dict(pairs))
 
 
 def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:

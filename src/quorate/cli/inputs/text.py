@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from quorate.errors import ConfigError
-from quorate.mapping.text import MARKS, NO_MARK, decoded
+from quorate.mapping.text import MARKS, NO_MARK
 
-__all__ = ["decoded", "read_lines", "without_comments", "words"]
+__all__ = ["read_lines", "without_comments", "words"]
 
 CHUNK: Final = 1 << 18
 """The most bytes of standard input to read at once."""

@@ -8,32 +8,15 @@ Rich is imported by the functions that use it, because it would double the time 
 
 from __future__ import annotations
 
-import json
 import sys
-import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
-
-import click
-
-from quorate.cli import visible
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-__all__ = [
-    "aligned",
-    "bar",
-    "console",
-    "fitted",
-    "is_terminal",
-    "percent",
-    "print_json",
-    "table",
-    "utc_time",
-    "visible",
-]
+__all__ = ["aligned", "bar", "console", "fitted", "is_terminal", "table"]
 
 PIPE_WIDTH = 10_000
 """The width of a pipe. It is so large that nothing is cut or wrapped."""
@@ -128,24 +111,7 @@ def _width(text: str) -> int:
     return cell_len(text)
 
 
-def percent(fraction: float) -> str:
-    return f"{fraction * 100:.2f} %"
-
-
 def bar(value: float, most: float, width: int = 24) -> str:
     """A bar of up to ``width`` columns, in eighths of a column."""
     eighths = round(max(0.0, value / most if most else 0.0) * width * 8)
     return "█" * (eighths // 8) + ("", "▏", "▎", "▍", "▌", "▋", "▊", "▉")[eighths % 8]
-
-
-def print_json(document: Any) -> None:
-    click.echo(json.dumps(document, ensure_ascii=False, indent=2))
-
-
-def utc_time(seconds: float) -> str:
-    """Format seconds since 1970.
-
-    >>> utc_time(1.5)
-    '1970-01-01T00:00:01Z'
-    """
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))

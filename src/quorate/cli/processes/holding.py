@@ -12,10 +12,11 @@ import os
 import select
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from types import FrameType
 from typing import Any, Final
 
-from quorate.cli.processes.supervisor import Supervisor, now
+from quorate.cli.processes.children import shell_exit_code
+from quorate.cli.processes.signals import do_nothing, handling
+from quorate.cli.processes.supervisor import Supervisor, is_foreground, now
 
 __all__ = ["EX_TEMPFAIL", "EX_UNAVAILABLE", "Notifier", "run_held"]
 
@@ -58,17 +59,12 @@ class Notifier:
     @contextlib.contextmanager
     def signals(self) -> Iterator[None]:
         """Receive the signals that would end this process. Ignored ones stay ignored."""
-        before = {number: signal.getsignal(number) for number in FORWARDED}
-        wake = signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
-        for number, handler in before.items():
-            if handler is not signal.SIG_IGN:
-                signal.signal(number, _ignore)
+        previous = signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
         try:
-            yield
+            with handling(FORWARDED, do_nothing, keep_ignored=True):
+                yield
         finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
-            signal.set_wakeup_fd(wake)
+            signal.set_wakeup_fd(previous)
 
     def __enter__(self) -> Notifier:
         return self
@@ -76,10 +72,6 @@ class Notifier:
     def __exit__(self, *exception: object) -> None:
         os.close(self._read_end)
         os.close(self._write_end)
-
-
-def _ignore(number: int, frame: FrameType | None) -> None:
-    """Do nothing, because the wake-up descriptor receives the signal."""
 
 
 def run_held(
@@ -118,7 +110,7 @@ class _Run:
         self.remaining = remaining
         self.lease = lease
         self.tell = tell
-        self.terminal = _own_terminal()
+        self.terminal = is_foreground(os.getpid())
         self.group = 0
         self.lost = False
 
@@ -164,7 +156,7 @@ class _Run:
         if "stopped" in event and self.terminal:
             self._stop_too()
         if "exit" in event:
-            code: int = event["exit"] if event["exit"] >= 0 else 128 - event["exit"]
+            code = shell_exit_code(event["exit"])
             self.tell("ended", code=code)
             return EX_TEMPFAIL if self.lost else code
         if "gone" in event:
@@ -182,17 +174,9 @@ class _Run:
         os.kill(os.getpid(), signal.SIGSTOP)
         # Here the shell has continued us, in the foreground or not.
         if self.notifier.reason is None and self.remaining() > 0:
-            if _own_terminal():
+            if is_foreground(os.getpid()):
                 _take_terminal(self.group)
             self.supervisor.forward(signal.SIGCONT)
-
-
-def _own_terminal() -> bool:
-    """Return whether standard input is a terminal with this process in its foreground."""
-    try:
-        return os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False
 
 
 def _take_terminal(group: int) -> None:

@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT for commands that run until a signal."""
+"""Signal handling for commands: temporary handlers, and waiting for SIGTERM or SIGINT."""
 
 from __future__ import annotations
 
@@ -6,44 +6,73 @@ import contextlib
 import select
 import signal
 import socket
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
+from typing import Final, NoReturn
 
-__all__ = ["Signals"]
+__all__ = ["TERMINATING", "Signals", "do_nothing", "exit_on_signal", "handling"]
+
+TERMINATING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+"""The signals that ask a command to exit."""
+
+
+@contextlib.contextmanager
+def handling(
+    numbers: Iterable[int], handler: Callable[[int, FrameType | None], object], *, keep_ignored: bool = False
+) -> Iterator[None]:
+    """Install a handler for the duration of the block. With ``keep_ignored``, ignored signals stay ignored."""
+    previous = {number: signal.getsignal(number) for number in numbers}
+    try:
+        for number, old in previous.items():
+            if not (keep_ignored and old is signal.SIG_IGN):
+                signal.signal(number, handler)
+        yield
+    finally:
+        for number, old in previous.items():
+            signal.signal(number, old)
+
+
+def do_nothing(number: int, frame: FrameType | None) -> None:
+    """A handler for signals that are read from a wakeup descriptor. Unlike SIG_IGN, it is reset by exec."""
+
+
+def exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:
+    """A handler that exits through an exception, so that cleanup runs. The exit code is the one that shells use."""
+    raise SystemExit(128 + number)
 
 
 class Signals:
     """Waits for SIGTERM, SIGINT or a call of :meth:`wake`."""
 
     def __init__(self) -> None:
-        self._reading, self._writing = socket.socketpair()
-        self._reading.setblocking(False)
-        self._writing.setblocking(False)
-        self.stopping = False
-        self._before: list[Any] = []
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        self._is_stopping = False
+        self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> Signals:
-        self._before = [(each, signal.signal(each, self._note)) for each in (signal.SIGTERM, signal.SIGINT)]
-        self._wakeup = signal.set_wakeup_fd(self._writing.fileno(), warn_on_full_buffer=False)
+        self._stack.enter_context(self._reader)
+        self._stack.enter_context(self._writer)
+        self._stack.enter_context(handling((signal.SIGTERM, signal.SIGINT), self._handle))
+        previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        self._stack.callback(signal.set_wakeup_fd, previous)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        signal.set_wakeup_fd(self._wakeup)
-        for each, before in self._before:
-            signal.signal(each, before)
-        self._reading.close()
-        self._writing.close()
+        self._stack.close()
 
-    def _note(self, number: int, frame: object) -> None:
-        self.stopping = True
+    def _handle(self, number: int, frame: object) -> None:
+        self._is_stopping = True
 
     def wake(self) -> None:
         """End the wait. Any thread may call it."""
-        self.stopping = True
+        self._is_stopping = True
         with contextlib.suppress(OSError):
-            self._writing.send(b"!")
+            self._writer.send(b"!")
 
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds``. Return whether to stop."""
-        if not self.stopping:
-            select.select([self._reading], [], [], seconds)
-        return self.stopping
+        if not self._is_stopping:
+            select.select([self._reader], [], [], seconds)
+        return self._is_stopping

@@ -21,12 +21,12 @@ import sys
 import time
 import traceback
 from collections.abc import Sequence
-from types import FrameType
 from typing import Any, Final, NoReturn
 
 from quorate.cli.processes.parent import die_with_parent
+from quorate.cli.processes.signals import do_nothing
 
-__all__ = ["Supervisor", "now"]
+__all__ = ["Supervisor", "is_foreground", "now"]
 
 _MESSAGE_BYTES_MAX: Final = 1 << 22
 HEARD: Final = (
@@ -138,7 +138,7 @@ class _Loop:
             if (
                 signal.getsignal(number) is not signal.SIG_IGN
             ):  # ignored signals stay ignored in the command, as with nohup
-                signal.signal(number, _ignore)
+                signal.signal(number, do_nothing)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
 
     def run(self) -> None:
@@ -188,7 +188,7 @@ class _Loop:
 
     def _start(self, command: list[str], environment: dict[str, str]) -> None:
         supervisor = os.getpid()
-        terminal = _is_foreground(self.parent)
+        terminal = is_foreground(self.parent)
 
         def before() -> None:  # this process has one thread, so anything may be done here
             os.setpgid(0, 0)
@@ -253,11 +253,7 @@ class _Loop:
             self.line.sendall(json.dumps(what).encode() + b"\n")
 
 
-def _ignore(number: int, frame: FrameType | None) -> None:
-    """Do nothing: the wake-up descriptor receives the signals. Unlike SIG_IGN, a handler is reset in the command."""
-
-
-def _is_foreground(process: int) -> bool:
+def is_foreground(process: int) -> bool:
     """Return whether standard input is a terminal whose foreground is the group of this process."""
     try:
         return os.isatty(0) and os.tcgetpgrp(0) == os.getpgid(process)

@@ -12,14 +12,19 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 import click
 
 from quorate import aio
-from quorate.cli.output.tables import print_json, visible
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
     from quorate.app.admin.connection import Admin
 
-__all__ = ["asynchronous", "connect_admin", "print_value", "report_done"]
+__all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "store_option"]
 
 P = ParamSpec("P")
+
+app_argument = click.argument("name", metavar="APP")
+store_option = click.option(
+    "--store", envvar="QUORATE_APP_STORE", default="cluster", metavar="URL",
+    help="postgresql://…, or cluster.  [default: QUORATE_APP_STORE, or cluster]",
+)  # fmt: skip
 
 
 def asynchronous(command: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
@@ -45,11 +50,3 @@ def print_value(value: Any, *, indent: int | None = 2) -> None:
     """Print a user's value as JSON that cannot control a terminal."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     click.echo(text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent))
-
-
-def report_done(as_json: bool, text: str, **fields: Any) -> None:
-    """Confirm a change."""
-    if as_json:
-        print_json({"done": True, **fields})
-    else:
-        click.echo(visible(text))

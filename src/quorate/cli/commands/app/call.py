@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate import aio
-from quorate.cli.commands.app.admin import print_value, report_done
-from quorate.cli.inputs.options import KEY, client_options, readable
+from quorate.cli.commands.app.admin import print_value
+from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.output.formats import readable, report_done
 from quorate.errors import CallFailed, InvalidArgument, QuorateError
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
@@ -38,7 +39,7 @@ def call(
     """
     from quorate.app.admin.connection import listed
     from quorate.app.admin.values import to_json
-    from quorate.cli.commands.app.workers import load
+    from quorate.cli.commands.app.loading import load
 
     program = load(target)
     definition = program.definitions.get(component)

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate import aio
+from quorate.cli import visible
 from quorate.cli.inputs.options import client_options
-from quorate.cli.output.tables import console, fitted, print_json, utc_time, visible
+from quorate.cli.output.formats import print_json, utc_time
+from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Unsupported
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
@@ -37,7 +39,7 @@ def jobs(
 
     It asks the workers, so one of them must run.
     """
-    from quorate.cli.commands.app.workers import load
+    from quorate.cli.commands.app.loading import load
 
     actions = [name for name, is_set in {"trigger": trigger, "pause": pause, "resume": resume}.items() if is_set]
     if len(actions) > 1:

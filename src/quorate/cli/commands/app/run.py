@@ -8,9 +8,10 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.commands.console import console_beside, console_option
-from quorate.cli.data.cluster_directory import DIRECTORY, Home, running_url
+from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory, running_url
+from quorate.cli.inputs.options import console_option
 from quorate.cli.output.logs import begin
+from quorate.cli.processes.console import console_process
 from quorate.cli.processes.parent import die_with_parent
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
@@ -84,7 +85,8 @@ def run(
 
     Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option cannot be used.
     """
-    from quorate.cli.commands.app.workers import Settings, load, run_worker, supervise, worker_command
+    from quorate.cli.commands.app.loading import load
+    from quorate.cli.commands.app.workers import Settings, run_worker, supervise, worker_command
 
     if parent is not None:
         die_with_parent(parent)
@@ -102,17 +104,15 @@ def run(
         load(target)  # a mistake is told before a cluster starts
         more = [f"--workers={workers}", *(["--reload"] if reload else [])]
         try:
-            home = Home(Path(DIRECTORY), nodes=None, port=None)
+            directory = ClusterDirectory(Path(DEFAULT_DIRECTORY), nodes=None, port=None)
         except ConfigError as error:
             raise ConfigError(
                 f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
             ) from None
-        code = run_cluster(
-            tuple(worker_command(settings, *more)), home, (), False, keeps=True, with_console=with_console
-        )
+        code = run_cluster(directory, worker_command(settings, *more), with_console=with_console)
         raise SystemExit(0 if code == 130 else code)  # Ctrl-C is how it ends
     if with_console:
-        link = click.get_current_context().with_resource(console_beside(settings.url))
+        link = click.get_current_context().with_resource(console_process(settings.url))
         click.echo(f"console: {link}", err=True)
     if workers > 1 or reload:
         raise SystemExit(supervise(settings, workers, reload=reload))

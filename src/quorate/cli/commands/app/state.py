@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from quorate.cli.commands.app.admin import asynchronous, connect_admin, print_value, report_done
-from quorate.cli.commands.app.transfer import app_argument, store_option
-from quorate.cli.inputs.options import KEY, client_options, readable
-from quorate.cli.output.tables import console, fitted, print_json, visible
+from quorate.cli import visible
+from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
+from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.output.formats import print_json, readable, report_done
+from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Rejected
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 
 from quorate import aio
+from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.inputs.options import client_options
-from quorate.cli.output.tables import console, print_json, visible
+from quorate.cli.output.formats import report_done
+from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
@@ -38,11 +40,6 @@ def _parse_slots(ctx: click.Context, param: click.Parameter, values: tuple[str, 
     return slots
 
 
-app_argument = click.argument("name", metavar="APP")
-store_option = click.option(
-    "--store", envvar="QUORATE_APP_STORE", default="cluster", metavar="URL",
-    help="postgresql://…, or cluster.  [default: QUORATE_APP_STORE, or cluster]",
-)  # fmt: skip
 slots_option = click.option(
     "--slots", multiple=True, metavar="COMPONENT=N", callback=_parse_slots,
     help="Give a sharded component another number of slots. Can be repeated.",
@@ -133,13 +130,10 @@ def adopt(name: str, store: str, replace: bool, url: str | None, timeout: float,
     them afterwards. Nothing is copied.
     """
     _run(lambda transfer, target: transfer.adopt(target), name, url, store, timeout, {}, replace)
-    if as_json:
-        print_json({"done": True})
-    else:
-        click.echo(f"the state of {name} now belongs to this cluster")
+    report_done(as_json, f"the state of {name} now belongs to this cluster")
 
 
-TRANSFER_COMMANDS: Final = {"export": export, "import": import_, "migrate": migrate, "adopt": adopt}
+TRANSFER_COMMANDS: Final = (export, import_, migrate, adopt)
 
 
 @asynccontextmanager
@@ -199,7 +193,4 @@ def _show_lines() -> Iterator[Progress]:
 
 
 def _report(as_json: bool, rows: int, summary: str) -> None:
-    if as_json:
-        print_json({"done": True, "rows": rows})
-    else:
-        click.echo(visible(f"{summary}: {rows:,} {'row' if rows == 1 else 'rows'}, verified"))
+    report_done(as_json, f"{summary}: {rows:,} {'row' if rows == 1 else 'rows'}, verified", rows=rows)

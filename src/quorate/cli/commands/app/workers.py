@@ -12,31 +12,28 @@ import logging
 import os
 import signal
 import subprocess
-import sys
 import tempfile
-import time
-import traceback
 from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from quorate.app import App
 from quorate.cli.commands.app.health import supervisor_server, worker_server
+from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
+from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.cli.processes.signals import Signals
 from quorate.engine.python import python_module
 from quorate.errors import CallFailed, ConfigError
 from quorate.node.health import Health
 
-__all__ = ["Settings", "load", "run_worker", "supervise", "worker_command"]
+__all__ = ["Settings", "run_worker", "supervise", "worker_command"]
 
-LOOK_SECONDS: Final = 0.2
+POLL_SECONDS: Final = 0.2
 """Seconds between checks of workers and files."""
-RESTART_SECONDS: Final = 1.0
-"""The minimum time between two starts of a worker."""
 STOP_SECONDS: Final = 40.0
 """The time that a worker has to hand over its keys. The worker itself gives up after 30 seconds."""
-CALLED_WRONGLY: Final = 2
+EXIT_USAGE: Final = 2
 """The exit code of a worker that would fail again, until its module, its app or an option changes."""
 
 _log = logging.getLogger("quorate.cli")
@@ -67,45 +64,6 @@ class Settings:
             if port.isdecimal() and int(port):
                 changed["listen"] = f"{host}:{int(port) + number}"
         return Settings(**changed)
-
-
-def load(target: str) -> App:
-    """Import ``MODULE:APP``, as uvicorn does: the current directory comes first on the path.
-
-    Raises ConfigError if there is no such module or app. An error inside of the module is printed with its traceback.
-    """
-    module_name, _, attributes = target.partition(":")
-    if "" in module_name.split(".") or not attributes or "/" in module_name or module_name.endswith(".py"):
-        raise ConfigError(f"invalid app {target!r}: expected MODULE:APP, such as shop:app for `app` in shop.py")
-    if "" not in sys.path and os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
-    try:
-        module = importlib.import_module(module_name)
-    except ImportError as error:
-        if isinstance(error, ModuleNotFoundError) and error.name and f"{module_name}.".startswith(f"{error.name}."):
-            raise ConfigError(
-                f"module {module_name!r} not found in {os.getcwd()} or among the installed packages; run this in "
-                "the directory of your program"
-            ) from None
-        raise _failed(module_name) from error
-    except Exception as error:
-        raise _failed(module_name) from error
-    found: Any = module
-    for name in attributes.split("."):
-        if not hasattr(found, name):
-            apps = [name for name, value in vars(module).items() if isinstance(value, App)]
-            raise ConfigError(
-                f"{module_name} has no attribute {attributes!r}; its apps are: {', '.join(apps) or 'none'}"
-            )
-        found = getattr(found, name)
-    if not isinstance(found, App):
-        raise ConfigError(f"{target} is not an app but of type {type(found).__name__}; name a quorate.app.App")
-    return found
-
-
-def _failed(module_name: str) -> ConfigError:
-    traceback.print_exc()
-    return ConfigError(f"cannot import {module_name}; correct the error above")
 
 
 def run_worker(settings: Settings) -> None:
@@ -192,27 +150,24 @@ def worker_command(settings: Settings, *more: str) -> list[str]:
     return [*python_module("quorate"), "app", "run", *words, *more, f"--parent={os.getpid()}", "--", settings.target]
 
 
-class _Worker:
-    """A worker process, started again when it ends."""
+class _Worker(Child):
+    """A worker process."""
+
+    restart_seconds = 1.0
 
     def __init__(self, settings: Settings) -> None:
         self._command: Final = worker_command(settings)
-        self.start()
+        super().__init__()
 
-    def start(self) -> None:
-        self.started_at = time.monotonic()
-        self.process = subprocess.Popen(self._command)
+    def spawn(self) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(self._command)
 
-    def stop(self) -> None:
-        for number in (signal.SIGCONT, signal.SIGTERM):  # it may be paused
-            self.process.send_signal(number)  # does nothing after the process has ended
-
-    def wait(self) -> None:
-        try:
-            self.process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
+    def handle_exit(self, code: int) -> bool:
+        if code == EXIT_USAGE:
+            return False
+        reason = {"signal": signal_name(-code)} if code < 0 else {"exit_code": code}
+        _log.warning("worker exited; restarting it", extra={"fields": {"pid": self.process.pid, **reason}})
+        return True
 
 
 def supervise(settings: Settings, count: int, *, reload: bool) -> int:
@@ -228,37 +183,21 @@ def supervise(settings: Settings, count: int, *, reload: bool) -> int:
             paths = [f"{folder}/{number}" for number in range(count)]
             numbered = [replace(own, http=f"unix:{path}") for own, path in zip(numbered, paths, strict=True)]
             _announce(stack.enter_context(supervisor_server(settings.http, paths)))
-        changes = stack.enter_context(contextlib.closing(watch_files(LOOK_SECONDS)))
+        changes = stack.enter_context(contextlib.closing(watch_files(POLL_SECONDS)))
         if reload:
             next(changes)  # watch before the workers read the files
         workers = [_Worker(own) for own in numbered]
         try:
-            while not signals.wait(LOOK_SECONDS):
+            while not signals.wait(POLL_SECONDS):
                 if reload and (changed := next(changes)):
                     _log.info("restarting workers", extra={"fields": {"changed": changed[0]}})
-                    _stop(workers)
+                    stop_all(workers, STOP_SECONDS)
                     for worker in workers:
                         worker.start()
                 for worker in workers:
-                    code = worker.process.poll()
-                    if code == CALLED_WRONGLY and not reload:
-                        return code
-                    is_due = time.monotonic() - worker.started_at >= RESTART_SECONDS
-                    if code is not None and code != CALLED_WRONGLY and is_due:
-                        _log.warning("worker exited; restarting it", extra={"fields": _ending(worker, code)})
-                        worker.start()
+                    if worker.process.poll() == EXIT_USAGE and not reload:
+                        return EXIT_USAGE
+                    worker.restart_if_exited()
         finally:
-            _stop(workers)
+            stop_all(workers, STOP_SECONDS)
     return 0
-
-
-def _stop(workers: list[_Worker]) -> None:
-    for worker in workers:
-        worker.stop()
-    for worker in workers:
-        worker.wait()
-
-
-def _ending(worker: _Worker, code: int) -> dict[str, Any]:
-    reason = {"signal": signal.Signals(-code).name} if code < 0 else {"exit_code": code}
-    return {"pid": worker.process.pid, **reason}

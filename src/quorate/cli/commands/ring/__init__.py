@@ -16,10 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from quorate.cli import visible
 from quorate.cli.commands.ring import picture as _ring_picture
 from quorate.cli.commands.ring.members import NOTATION, parse_members
+from quorate.cli.inputs.options import json_option
 from quorate.cli.inputs.text import read_lines
-from quorate.cli.output.tables import bar, console, is_terminal, percent, print_json, table, visible
+from quorate.cli.output.formats import percent, print_json
+from quorate.cli.output.tables import bar, console, is_terminal, table
 from quorate.errors import InvalidArgument
 from quorate.limits import RING_VNODES_MAX
 from quorate.ring import Member, Ring
@@ -472,7 +475,7 @@ def draw(
 )
 @click.option("--nodes", "count", type=click.IntRange(2, 1000), default=5, show_default=True, help="Number of nodes.")
 @click.option("--vnodes", type=click.IntRange(1, RING_VNODES_MAX), default=160, show_default=True)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+@json_option
 def demo(file: Path | None, count: int, vnodes: int, as_json: bool) -> None:
     """Show balance and movement on real keys of this machine.
 

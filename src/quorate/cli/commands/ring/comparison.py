@@ -20,7 +20,8 @@ from rich.text import Text
 
 from quorate.cli.commands.ring.picture import color_of
 from quorate.cli.inputs.text import read_lines
-from quorate.cli.output.tables import bar, console, percent, print_json, table
+from quorate.cli.output.formats import percent, print_json
+from quorate.cli.output.tables import bar, console, table
 from quorate.errors import InvalidArgument
 from quorate.ring import Member, Ring
 
@@ -28,8 +29,6 @@ __all__ = ["run"]
 
 DICTIONARIES: Final = ("/usr/share/dict/words", "/usr/dict/words")
 KEYS_MAX: Final = 200_000
-KEYS_ENOUGH: Final = 10_000
-"""The minimum number of file names for a useful result. With fewer, the next directory is read too."""
 
 
 def file_names() -> Iterator[bytes]:

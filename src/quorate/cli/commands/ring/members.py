@@ -12,8 +12,9 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-from quorate.cli.inputs.text import decoded, without_comments, words
+from quorate.cli.inputs.text import without_comments, words
 from quorate.errors import InvalidArgument
+from quorate.mapping.text import decoded
 from quorate.ring import Member
 
 __all__ = ["NOTATION", "parse_member", "parse_members"]

@@ -7,46 +7,36 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
-import math
-import os
 import resource
 import sys
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from quorate.cli.commands.serve.systemd import Notifier
-from quorate.cli.inputs.settings import MembersOption, PathOption, RaftOption, misspelt, raft_config, read_file, setting
+from quorate.cli.commands.serve.monitor import NodeMonitor
+from quorate.cli.commands.serve.systemd import SystemdNotifier
+from quorate.cli.inputs.settings import MembersOption, PathOption, RaftOption, misspelt, read_file, setting
 from quorate.cli.inputs.text import words
 from quorate.cli.output.logs import begin
 from quorate.cli.processes.parent import ParentWatch, die_with_parent
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
-from quorate.errors import ConfigError, NoQuorum, QuorateError
+from quorate.errors import ConfigError, NoQuorum
 from quorate.node.membership import first_members
 from quorate.node.metrics import metrics_available
 from quorate.node.node import NativeNode
 from quorate.storage.directory import Identity
-from quorate.version import __version__
 
 if TYPE_CHECKING:
     from quorate.node.health import Health
 
 __all__ = ["serve"]
 
-LOOK_SECONDS: Final = 0.5
-"""How often the node is looked at. One look costs a resting node as much as a few heartbeats."""
 DESCRIPTORS_SPARE: Final = 1024
 """Descriptors for all but clients: members, the log, snapshots."""
-LEADERLESS_SECONDS: Final = 5.0
-"""So long without a leader is worth a warning."""
-REMINDER_SECONDS: Final = 60.0
-"""How often the error about an invalid secret file is repeated."""
 
 FILE_SETTINGS: Final = {
     "name": str,
@@ -144,7 +134,7 @@ def serve(
         log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
     node = make_node(
         name, members, join, listen=listen, data_dir=data_dir, durability=durability, secret=secret,
-        insecure=insecure, max_clients=max_clients, config=raft_config(raft),
+        insecure=insecure, max_clients=max_clients, config=RaftConfig(**dict(raft)),
     )  # fmt: skip
     raise_descriptor_limit(2 * max_clients + DESCRIPTORS_SPARE)  # a client may take two
     with Signals() as signals, contextlib.ExitStack() as parts:
@@ -161,7 +151,7 @@ def serve(
             ParentWatch(
                 attend[0], status=node.status, barrier=lambda seconds: node.barrier(timeout=seconds), stop=signals.wake
             )
-        code = Watch(node, log, Notifier(), secret).run(signals)
+        code = NodeMonitor(node, log, SystemdNotifier(), secret).run(signals)
     raise SystemExit(code)
 
 
@@ -270,123 +260,3 @@ def explained(data_dir: Path | None) -> Iterator[None]:
         if advice is None:
             raise
         raise ConfigError(f"{where}: {error.strerror}; {advice}") from error
-
-
-class Watch:
-    """Looks at a running node a few times a second and says what changed; says nothing while nothing does.
-
-    The node itself logs invalid requests of clients and unknown peers.
-    """
-
-    def __init__(self, node: NativeNode, log: logging.Logger, notifier: Notifier, secret: Path | None = None) -> None:
-        self.node = node
-        self.secret = secret
-        self.secret_seen = self.secret_state()
-        self.secret_reminder_at = math.inf
-        self.log = log
-        self.notifier = notifier
-        self.leadership: tuple[Any, ...] = ()
-        self.leaderless_since: float | None = time.monotonic()
-        self.warned = False
-        self.full = False
-
-    def say(self, level: int, words: str, **fields: Any) -> None:
-        self.log.log(level, words, extra={"fields": {"node": self.node.name, **fields}})
-
-    def run(self, signals: Signals) -> int:
-        """Until a signal (0) or the end of the node by itself (1)."""
-        node = self.node
-        self.say(
-            logging.INFO,
-            "started",
-            version=__version__,
-            process=os.getpid(),
-            members=",".join(f"{name}={address}" for name, address in node.first_members.values()),
-            data_dir=node.data_dir,
-            durability=node.durability,
-        )
-        self.notifier.tell(READY="1", STATUS="looking for a leader")
-        beat = time.monotonic()
-        while not signals.wait(LOOK_SECONDS):
-            try:
-                self.look(node.status(), time.monotonic())
-                self.look_at_secret()
-            except QuorateError as error:
-                self.say(logging.ERROR, "the node failed", error=error)
-                self.notifier.tell(STATUS=f"failed: {error}")
-                return 1
-            if self.notifier.watchdog and time.monotonic() - beat > self.notifier.watchdog / 2:
-                beat = time.monotonic()
-                self.notifier.tell(WATCHDOG="1")
-        self.notifier.tell(STOPPING="1")
-        self.say(logging.INFO, "stopping")
-        return 0
-
-    def look(self, seen: Mapping[str, Any], now: float) -> None:
-        """Compares with the last time, and says what is different."""
-        leadership = (seen["role"], seen["term"], seen["leader"])
-        if leadership != self.leadership:
-            if seen["leader"] is not None and (not self.leadership or leadership[1:] != self.leadership[1:]):
-                self.say(logging.INFO, "leader", leader=seen["leader"], term=seen["term"], role=seen["role"])
-                self.notifier.tell(STATUS=f"{seen['role']} in term {seen['term']}, leader {seen['leader']}")
-            elif self.leadership and self.leadership[2] is not None and seen["leader"] is None:
-                self.say(logging.INFO, "no leader", term=seen["term"], role=seen["role"])
-            self.leadership = leadership
-        self.look_for_quorum(seen, now)
-        if seen["disk"]["full"] != self.full:
-            self.full = seen["disk"]["full"]
-            if self.full:
-                self.say(logging.WARNING, "no disk space for the log; free some, and the node continues by itself")
-            else:
-                self.say(logging.INFO, "disk space is available again")
-
-    def secret_state(self) -> tuple[int, ...] | None:
-        """What changes when the file is replaced or written; None if there is none."""
-        if self.secret is None:
-            return None
-        try:
-            seen = os.stat(self.secret)
-        except OSError:
-            return None
-        return seen.st_ino, seen.st_mtime_ns, seen.st_size
-
-    def look_at_secret(self) -> None:
-        """Read a changed secret again. A file that is gone, or not finished, changes nothing."""
-        seen = self.secret_state()
-        if seen is None or (seen == self.secret_seen and time.monotonic() < self.secret_reminder_at):
-            return
-        self.secret_seen, self.secret_reminder_at = seen, math.inf
-        try:
-            if self.node.reload_secret():
-                self.say(logging.INFO, "secret reloaded")
-        except ConfigError as error:
-            self.secret_reminder_at = time.monotonic() + REMINDER_SECONDS
-            message = "cannot use the new secret; keeping the old one, so no new `refuse` line is in force"
-            self.say(logging.ERROR, message, error=error)
-
-    def look_for_quorum(self, seen: Mapping[str, Any], now: float) -> None:
-        if seen["leader"] is not None:
-            if self.warned:
-                self.say(logging.INFO, "leader found again", leader=seen["leader"], term=seen["term"])
-            self.leaderless_since, self.warned = None, False
-            return
-        if self.leaderless_since is None:
-            self.leaderless_since = now
-        if not self.warned and now - self.leaderless_since >= LEADERLESS_SECONDS:
-            self.warned = True
-            if self.node.join:
-                self.say(
-                    logging.WARNING,
-                    f"no leader for {LEADERLESS_SECONDS:.0f} s; if this node was not added yet, run on another "
-                    f"machine: quorate members add {self.node.name} ADDRESS",
-                )
-                return
-            members = len(self.node.first_members)
-            self.say(
-                logging.WARNING,
-                f"no leader for {LEADERLESS_SECONDS:.0f} s: a majority of the members must run and reach each "
-                "other; start the others, or compare --members and addresses",
-                reached=seen["connections"]["members"] + 1,
-                members=members,
-                needed=members // 2 + 1,
-            )

@@ -9,25 +9,29 @@ import os
 import socket
 from collections.abc import Mapping
 
-__all__ = ["Notifier"]
+__all__ = ["SystemdNotifier"]
 
 
-class Notifier:
+class SystemdNotifier:
     """Notifies the service manager, if there is one. ``watchdog``: the maximum seconds between notifications, or 0."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self.path = environment.get("NOTIFY_SOCKET", "")
-        wanted = environment.get("WATCHDOG_USEC", "")
+        interval_us = environment.get("WATCHDOG_USEC", "")
         owner = environment.get("WATCHDOG_PID", "")
-        mine = not owner or owner == str(os.getpid())
-        self.watchdog = int(wanted) / 2e6 if self.path and wanted.isascii() and wanted.isdigit() and mine else 0.0
+        is_owner = not owner or owner == str(os.getpid())
+        self.watchdog = (
+            int(interval_us) / 2e6
+            if self.path and interval_us.isascii() and interval_us.isdigit() and is_owner
+            else 0.0
+        )
 
-    def tell(self, **words: str) -> None:
+    def notify(self, **fields: str) -> None:
         """Send ``READY="1"``, ``STATUS="…"`` and similar fields. Ignore errors."""
         if not self.path:
             return
         address = "\0" + self.path[1:] if self.path.startswith("@") else self.path
-        text = "\n".join(f"{name}={value}" for name, value in words.items())
+        text = "\n".join(f"{name}={value}" for name, value in fields.items())
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
                 channel.sendto(text.encode(), address)

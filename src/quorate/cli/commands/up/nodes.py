@@ -1,7 +1,4 @@
-"""Starts, watches, restarts and ends the node processes of `quorate up`.
-
-One loop without threads watches all nodes and reports events to a function.
-"""
+"""The node processes of ``quorate up``. A single thread polls their status and restarts the ones that exit."""
 
 from __future__ import annotations
 
@@ -9,112 +6,121 @@ import contextlib
 import json
 import os
 import select
-import signal
 import socket
 import subprocess
 import time
 from collections.abc import Callable
-from types import TracebackType
+from pathlib import Path
 from typing import Any, Final
 
-from quorate.cli.data.cluster_directory import Home, Place
+from quorate.cli.data.cluster_directory import ClusterDirectory, NodeLayout
+from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.engine.python import python_module
 from quorate.errors import QuorateError
 
 __all__ = ["Nodes"]
 
-ASK_SECONDS: Final = 0.5
-"""Seconds between requests for the status of a node."""
-TURN_SECONDS: Final = 0.1
+STATUS_SECONDS: Final = 0.5
+"""The interval between status requests."""
+POLL_SECONDS: Final = 0.1
 STOP_SECONDS: Final = 5.0
-"""Seconds to wait for the end of a node before it is killed."""
-EARLY_SECONDS: Final = 2.0
-"""A node that fails earlier after its start would fail again. Nodes ended by a signal do not count."""
-EARLY_ENDS_MAX: Final = 3
+"""The time that a node has to exit before it is killed."""
+CRASH_LOOP_SECONDS: Final = 2.0
+"""A node that fails this soon after its start will probably fail again. Being killed by a signal does not count."""
+CRASHES_MAX: Final = 3
 
-Tell = Callable[..., object]
-
-
-class NodeGone(QuorateError):
-    """A node fails repeatedly. The message has its last log line."""
+Report = Callable[..., object]
 
 
-class Child:
-    """One node: its process, and the connection to it."""
+class CrashLoop(QuorateError):
+    """A node keeps failing. The message has its last log line."""
 
-    def __init__(self, place: Place, arguments: list[str]) -> None:
-        self.place: Final = place
-        self.status: dict[str, Any] = {}
-        self.asked = False
-        self.early_ends = 0
-        self.starts = 0
+
+class NodeProcess(Child):
+    """The process of one node, and the socket on which it reports its status."""
+
+    def __init__(self, layout: NodeLayout, arguments: list[str], report: Report) -> None:
+        self.layout: Final = layout
         self._arguments = arguments
+        self._report = report
+        self._crashes = 0
+        super().__init__()
+
+    def spawn(self) -> subprocess.Popen[bytes]:
+        self.connection, child_end = socket.socketpair()
+        self.connection.setblocking(False)
+        self.status: dict[str, Any] = {}
+        """Empty until the new process has answered."""
+        self._is_request_pending = False
         self._received = b""
-        self.start()
-
-    def start(self) -> None:
-        self.line, theirs = socket.socketpair()
-        self.line.setblocking(False)
-        self.status, self.asked, self._received = {}, False, b""
-        self.log_begins = self.place.log.stat().st_size if self.place.log.exists() else 0
+        self._log_offset = self.layout.log.stat().st_size if self.layout.log.exists() else 0
         environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-        with theirs, self.place.log.open("ab") as log:
-            self.process = subprocess.Popen(
+        with child_end, self.layout.log.open("ab") as log:
+            return subprocess.Popen(
                 [*python_module("quorate"), "serve", *self._arguments,
-                 "--attend", str(theirs.fileno()), str(os.getpid())],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[theirs.fileno()], env=environment,
-                start_new_session=True,  # so that Ctrl-C reaches only this process, which stops the nodes in order
+                 "--attend", str(child_end.fileno()), str(os.getpid())],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[child_end.fileno()], env=environment,
+                start_new_session=True,  # so that Ctrl-C reaches only this process, which then stops the nodes
             )  # fmt: skip
-        self.started_at = time.monotonic()
-        self.starts += 1
 
-    def ask(self) -> None:
-        if not self.asked:
+    def handle_exit(self, code: int) -> bool:
+        name, log = self.layout.name, self.layout.log
+        reason = f"killed by {signal_name(-code)}" if code < 0 else f"ended with exit code {code}"
+        self._report("ended", node=name, process=self.process.pid, reason=reason)
+        self.connection.close()
+        if self.age >= CRASH_LOOP_SECONDS:
+            self._crashes = 0
+        elif code > 0:
+            self._crashes += 1
+            if self._crashes >= CRASHES_MAX or self.starts == 1:
+                raise CrashLoop(
+                    f"node {name} keeps failing: {last_line(log, self._log_offset) or reason}. Its log: {log}"
+                )
+        return True
+
+    def request_status(self) -> None:
+        if not self._is_request_pending:
             with contextlib.suppress(OSError):
-                self.line.send(b"?")
-                self.asked = True
+                self.connection.send(b"?")
+                self._is_request_pending = True
 
-    def listen(self) -> None:
+    def receive_status(self) -> None:
         try:
-            self._received += self.line.recv(1 << 16)
+            self._received += self.connection.recv(1 << 16)
         except OSError:
             return
         *lines, self._received = self._received.split(b"\n")
-        for each in lines:
-            self.status, self.asked = json.loads(each), False
+        for line in lines:
+            self.status, self._is_request_pending = json.loads(line), False
 
-    def signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(number)
 
-    def last_words(self) -> str:
-        """Return the last log line since the last start of the node."""
-        with contextlib.suppress(OSError), self.place.log.open("rb") as log:
-            log.seek(self.log_begins)
-            lines = log.read()[-4096:].decode(errors="replace").split("\n")
-            return next((each for each in reversed(lines) if each.strip()), "")
-        return ""
+def last_line(log: Path, offset: int) -> str:
+    """Return the last line that a log has after ``offset``, or an empty string."""
+    with contextlib.suppress(OSError), log.open("rb") as file:
+        file.seek(offset)
+        lines = file.read()[-4096:].decode(errors="replace").split("\n")
+        return next((line for line in reversed(lines) if line.strip()), "")
+    return ""
 
 
 class Nodes:
-    """All nodes of a directory. A context manager that ends them. ``tell(event, **fields)`` reports events:
+    """All nodes of a directory. Leaving the context stops them.
 
-    ``started`` (node, process, address), ``leader`` (node, term), ``no leader``, ``ended`` (node, process, reason),
-    ``restarted`` (node, process), ``stopped``.
+    ``report(event, **fields)`` is called for the events ``started`` (node, process, address), ``leader`` (node, term),
+    ``ended`` (node, process, reason) and ``restarted`` (node, process).
     """
 
-    def __init__(self, home: Home, tell: Tell, settings: list[str]) -> None:
-        self.home: Final = home
-        self.tell: Final = tell
-        members = ",".join(f"{each.name}={each.address}" for each in home.places)
-        self.children: Final[list[Child]] = []
+    def __init__(self, directory: ClusterDirectory, report: Report, settings: list[str]) -> None:
+        self.children: Final[list[NodeProcess]] = []
+        self._report = report
         self._leader: tuple[str, int] | None = None
-        self._ask_at = 0.0
+        self._status_due_at = 0.0
+        members = ",".join(f"{node.name}={node.address}" for node in directory.nodes)
         try:
-            for place in home.places:
-                arguments = ["--name", place.name, "--members", members, "--data-dir", str(place.data_dir), *settings]
-                self.children.append(Child(place, arguments))
-                tell("started", node=place.name, process=self.children[-1].process.pid, address=place.address)
+            for node in directory.nodes:
+                arguments = ["--name", node.name, "--members", members, "--data-dir", str(node.data_dir), *settings]
+                self.children.append(NodeProcess(node, arguments, report))
+                report("started", node=node.name, process=self.children[-1].process.pid, address=node.address)
         except BaseException:
             self.stop()
             raise
@@ -124,72 +130,45 @@ class Nodes:
         """The latest known leader."""
         return self._leader[0] if self._leader else None
 
-    def turn(self) -> None:
-        """Wait a moment and handle events. Raise NodeGone if a node fails repeatedly."""
+    def poll(self) -> None:
+        """Wait briefly for events and handle them. Raise CrashLoop if a node keeps failing."""
         now = time.monotonic()
-        if now >= self._ask_at:
-            self._ask_at = now + ASK_SECONDS
+        if now >= self._status_due_at:
+            self._status_due_at = now + STATUS_SECONDS
             for child in self.children:
-                child.ask()
-        ready, _, _ = select.select([child.line for child in self.children], [], [], TURN_SECONDS)
+                child.request_status()
+        ready, _, _ = select.select([child.connection for child in self.children], [], [], POLL_SECONDS)
         for child in self.children:
-            if child.line in ready:
-                child.listen()
-            code = child.process.poll()
-            if code is not None:
-                self._ended(child, code)
-            elif child.line in ready and not child.status:
-                time.sleep(0.01)  # the connection is closed, and the process is about to end
-            if child.early_ends and child.process.poll() is None and now - child.started_at > EARLY_SECONDS:
-                child.early_ends = 0
-        self._look_for_leader()
+            if child.connection in ready:
+                child.receive_status()
+            if child.restart_if_exited():
+                self._report("restarted", node=child.layout.name, process=child.process.pid)
+            elif child.connection in ready and not child.status:
+                time.sleep(0.01)  # the connection is closed, and the process is about to exit
+        self._update_leader()
 
-    def _ended(self, child: Child, code: int) -> None:
-        name = child.place.name
-        reason = f"killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
-        self.tell("ended", node=name, process=child.process.pid, reason=reason)
-        child.line.close()
-        if code > 0 and time.monotonic() - child.started_at < EARLY_SECONDS:
-            child.early_ends += 1
-            if child.early_ends >= EARLY_ENDS_MAX or child.starts == 1:
-                raise NodeGone(f"node {name} keeps failing: {child.last_words() or reason}. Its log: {child.place.log}")
-        child.start()
-        self.tell("restarted", node=name, process=child.process.pid)
-
-    def _look_for_leader(self) -> None:
+    def _update_leader(self) -> None:
         """Find the leader of the newest known term, and report it once."""
-        known = [
+        # A node that has just restarted cannot lead yet, although the others may still say so.
+        starting = {child.layout.name for child in self.children if not child.status}
+        leaders = [
             (status["term"], status["leader"])
             for child in self.children
-            if (status := child.status).get("leader") and status["leader"] != (self._gone(status["leader"]))
+            if (status := child.status).get("leader") and status["leader"] not in starting
         ]
-        term, name = max(known, default=(0, None))
+        term, name = max(leaders, default=(0, None))
         if name is not None and self._leader != (name, term):
             self._leader = (name, term)
-            self.tell("leader", node=name, term=term)
-
-    def _gone(self, name: str) -> str | None:
-        """Return the name if the node has not answered since its start. Others may then have old data about it."""
-        return next((name for child in self.children if child.place.name == name and not child.status), None)
+            self._report("leader", node=name, term=term)
 
     def stop(self) -> None:
-        """End all nodes, including paused ones, and kill those that do not end in time."""
+        """Stop all nodes."""
+        stop_all(self.children, STOP_SECONDS)
         for child in self.children:
-            child.signal(signal.SIGCONT)
-            child.signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_SECONDS
-        for child in self.children:
-            try:
-                child.process.wait(max(deadline - time.monotonic(), 0.01))
-            except subprocess.TimeoutExpired:
-                child.signal(signal.SIGKILL)
-                child.process.wait()
-            child.line.close()
+            child.connection.close()
 
     def __enter__(self) -> Nodes:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.stop()

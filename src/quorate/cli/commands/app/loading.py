@@ -1,0 +1,53 @@
+"""Imports the app that ``MODULE:APP`` names."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+import traceback
+from typing import Any
+
+from quorate.app import App
+from quorate.errors import ConfigError
+
+__all__ = ["load"]
+
+
+def load(target: str) -> App:
+    """Import ``MODULE:APP``, as uvicorn does: the current directory comes first on the path.
+
+    Raises ConfigError if there is no such module or app. An error inside of the module is printed with its traceback.
+    """
+    module_name, _, attributes = target.partition(":")
+    if "" in module_name.split(".") or not attributes or "/" in module_name or module_name.endswith(".py"):
+        raise ConfigError(f"invalid app {target!r}: expected MODULE:APP, such as shop:app for `app` in shop.py")
+    if "" not in sys.path and os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    try:
+        module = importlib.import_module(module_name)
+    except ImportError as error:
+        if isinstance(error, ModuleNotFoundError) and error.name and f"{module_name}.".startswith(f"{error.name}."):
+            raise ConfigError(
+                f"module {module_name!r} not found in {os.getcwd()} or among the installed packages; run this in "
+                "the directory of your program"
+            ) from None
+        raise _failed(module_name) from error
+    except Exception as error:
+        raise _failed(module_name) from error
+    found: Any = module
+    for name in attributes.split("."):
+        if not hasattr(found, name):
+            apps = [name for name, value in vars(module).items() if isinstance(value, App)]
+            raise ConfigError(
+                f"{module_name} has no attribute {attributes!r}; its apps are: {', '.join(apps) or 'none'}"
+            )
+        found = getattr(found, name)
+    if not isinstance(found, App):
+        raise ConfigError(f"{target} is not an app but of type {type(found).__name__}; name a quorate.app.App")
+    return found
+
+
+def _failed(module_name: str) -> ConfigError:
+    traceback.print_exc()
+    return ConfigError(f"cannot import {module_name}; correct the error above")

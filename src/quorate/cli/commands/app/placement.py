@@ -1,0 +1,196 @@
+"""``quorate app status``, ``slots``, ``drain``, ``cordon``, ``move`` and ``replace-certificate``.
+
+These commands read and write the app's table in the cluster, so they need neither the app's code nor a running worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+import click
+
+from quorate import aio
+from quorate.cli import visible
+from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin
+from quorate.cli.inputs.options import client_options
+from quorate.cli.output.formats import print_json, report_done
+from quorate.cli.output.tables import aligned, console, fitted
+from quorate.errors import InvalidArgument
+
+__all__ = ["PLACEMENT_COMMANDS"]
+
+
+@click.command()
+@click.argument("name", metavar="[APP]", required=False)
+@client_options
+def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
+    """Show the workers and components of APP, or of all apps, and what fails.
+
+    Activations, reminders, messages and jobs that fail are listed with their last error until they succeed. Interrupted
+    calls and dropped casts are counted.
+
+    Exit codes: 0 every slot has an owner; 1 some have none.
+    """
+    documents = asyncio.run(_statuses(name, url, timeout))
+    if as_json:
+        print_json({"apps": documents})
+    else:
+        for document in documents:
+            _show_status(document)
+        if not documents:
+            click.echo("no app is running in this cluster; start one with `quorate app run MODULE:APP`")
+    raise SystemExit(any(each["owned"] < each["slots"] for one in documents for each in one["components"]))
+
+
+async def _statuses(name: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
+    from quorate.app.admin.connection import app_names, open_admin
+    from quorate.app.admin.status import read_status
+
+    documents = []
+    async with aio.connect(url, timeout=timeout) as client:
+        for app_name in [name] if name is not None else await app_names(client):
+            async with open_admin(client, app_name) as admin:
+                documents.append(await read_status(admin))
+    return documents
+
+
+def _show_status(document: dict[str, Any]) -> None:
+    out = console()
+    out.print(f"app {visible(document['name'])}")
+    rows = [
+        [
+            visible(each["name"]), visible(each["node"]), visible(each["zone"] or ""), visible(each["address"]),
+            each["state"], str(each["slots"]),
+        ]
+        for each in document["workers"]
+    ]  # fmt: skip
+    columns = ["worker", "node", "zone", "address", "state", "slots"]
+    if rows:
+        out.print(fitted(out, columns, rows, left=5, spare=("zone", "node", "address")))
+    else:
+        out.print("no worker runs; start one with `quorate app run MODULE:APP`")
+    rows = [
+        [visible(each["name"]), each["kind"], *(str(each[column]) for column in ("slots", "owned", "moving"))]
+        for each in document["components"]
+    ]
+    out.print(fitted(out, ["component", "kind", "slots", "owned", "moving"], rows, left=2))
+    if document["failing"]:
+        rows = [
+            [
+                visible(each["subject"]), visible(each["action"]), visible(each["error"]), each["failed_at"],
+                each["retry_at"] or "", visible(each["worker"]), str(each["failures"]),
+            ]
+            for each in document["failing"]
+        ]  # fmt: skip
+        columns = ["failing", "in", "last error", "failed at", "next try", "worker", "failures"]
+        out.print(fitted(out, columns, rows, left=6, spare=("worker", "failed at", "in"), wrapped="last error"))
+
+
+@click.command()
+@click.argument("name", metavar="[APP]", required=False)
+@click.argument("component", required=False)
+@client_options
+@asynchronous
+async def slots(name: str | None, component: str | None, url: str | None, timeout: float, as_json: bool) -> None:
+    """List the slots of APP with their owners.
+
+    APP may be omitted if the cluster has one app.
+    """
+    from quorate.app.admin.connection import app_names, listed, open_admin
+    from quorate.app.admin.status import slots_of
+
+    async with aio.connect(url, timeout=timeout) as client:
+        names = [name] if name is not None else await app_names(client)
+        if len(names) != 1:
+            raise InvalidArgument(f"no app chosen; expected one of {listed(names)}")
+        async with open_admin(client, names[0]) as admin:
+            components = sorted(admin.table.declarations) if component is None else [component]
+            rows = [row for component in components for row in slots_of(admin, component)]
+    if as_json:
+        print_json({"slots": rows})
+        return
+    lines = [
+        [visible(str("" if value is None else value)) for value in (row["component"], row["slot"], row["owner"],
+         row["moves_to"], row["epoch"])]
+        for row in rows
+    ]  # fmt: skip
+    click.echo(aligned([["component", "slot", "owner", "moves to", "epoch"], *lines], left=4))
+
+
+undo_option = click.option("--undo", is_flag=True, help="Make it eligible for keys again.")
+
+
+@click.command()
+@app_argument
+@click.argument("worker")
+@undo_option
+@client_options
+@asynchronous
+async def drain(name: str, worker: str, undo: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Let WORKER hand over its keys.
+
+    It gets no others until --undo, also if it starts again.
+    """
+    from quorate.app.admin import operations
+
+    async with connect_admin(name, url, timeout) as admin:
+        await operations.drain(admin.client, admin.table, worker, undo=undo)
+    handing_over = f"is handing over its keys; `quorate app status {name}` shows how many are left"
+    words = "is eligible for keys again" if undo else handing_over
+    report_done(as_json, f"{worker} {words}")
+
+
+@click.command()
+@app_argument
+@click.argument("node")
+@undo_option
+@client_options
+@asynchronous
+async def cordon(name: str, node: str, undo: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Give workers on NODE no further keys.
+
+    They keep what they own. --undo ends it.
+    """
+    from quorate.app.admin import operations
+
+    async with connect_admin(name, url, timeout) as admin:
+        await operations.cordon(admin.client, admin.table, node, undo=undo)
+    report_done(as_json, f"the workers on {node} {'are eligible for keys again' if undo else 'get no new keys'}")
+
+
+@click.command()
+@app_argument
+@click.argument("component")
+@click.argument("slot", type=click.IntRange(0))
+@click.argument("worker")
+@client_options
+@asynchronous
+async def move(
+    name: str, component: str, slot: int, worker: str, url: str | None, timeout: float, as_json: bool
+) -> None:  # fmt: skip
+    """Move SLOT of COMPONENT to WORKER."""
+    from quorate.app.admin import operations
+
+    async with connect_admin(name, url, timeout) as admin:
+        await operations.move(admin.client, admin.table, component, slot, worker)
+    report_done(as_json, f"slot {slot} of {component} is moving to {worker}")
+
+
+@click.command()
+@app_argument
+@client_options
+@asynchronous
+async def replace_certificate(name: str, url: str | None, timeout: float, as_json: bool) -> None:
+    """Replace the certificate of APP.
+
+    Its processes encrypt their connections with it. It takes ten seconds, and no call fails.
+    """
+    from quorate.app.placement import certificates
+
+    async with connect_admin(name, url, timeout) as admin:
+        await certificates.replace_certificate(admin.client, admin.table, name)
+    report_done(as_json, f"new connections of {name} use a new certificate")
+
+
+PLACEMENT_COMMANDS: Final = (status, slots, drain, cordon, move, replace_certificate)

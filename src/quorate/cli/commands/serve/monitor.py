@@ -1,0 +1,152 @@
+"""The main loop of ``quorate serve``: it polls the node, and reports changes to the log and to systemd."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from quorate.cli.commands.serve.systemd import SystemdNotifier
+from quorate.cli.processes.signals import Signals
+from quorate.errors import ConfigError, QuorateError
+from quorate.node.node import NativeNode
+from quorate.version import __version__
+
+__all__ = ["NodeMonitor"]
+
+POLL_SECONDS: Final = 0.5
+"""The interval between status checks. One check costs an idle node as much as a few heartbeats."""
+LEADERLESS_SECONDS: Final = 5.0
+"""The time without a leader after which a warning is logged."""
+REMINDER_SECONDS: Final = 60.0
+"""How often the error about an invalid secret file is repeated."""
+
+
+class NodeMonitor:
+    """Polls a running node and logs what changes.
+
+    The node itself logs invalid requests of clients and unknown peers.
+    """
+
+    def __init__(
+        self, node: NativeNode, log: logging.Logger, notifier: SystemdNotifier, secret: Path | None = None
+    ) -> None:
+        self.node = node
+        self.secret = secret
+        self.secret_stamp = self._stat_secret()
+        self.secret_reminder_at = math.inf
+        self.log = log
+        self.notifier = notifier
+        self.leadership: tuple[Any, ...] = ()
+        self.leaderless_since: float | None = time.monotonic()
+        self.has_warned = False
+        self.is_disk_full = False
+
+    def _log_event(self, level: int, message: str, **fields: Any) -> None:
+        self.log.log(level, message, extra={"fields": {"node": self.node.name, **fields}})
+
+    def run(self, signals: Signals) -> int:
+        """Monitor the node and return the exit code: 0 after a signal, 1 if the node fails."""
+        node = self.node
+        self._log_event(
+            logging.INFO,
+            "started",
+            version=__version__,
+            process=os.getpid(),
+            members=",".join(f"{name}={address}" for name, address in node.first_members.values()),
+            data_dir=node.data_dir,
+            durability=node.durability,
+        )
+        self.notifier.notify(READY="1", STATUS="looking for a leader")
+        notified_at = time.monotonic()
+        while not signals.wait(POLL_SECONDS):
+            try:
+                self.check(node.status(), time.monotonic())
+                self._check_secret()
+            except QuorateError as error:
+                self._log_event(logging.ERROR, "the node failed", error=error)
+                self.notifier.notify(STATUS=f"failed: {error}")
+                return 1
+            if self.notifier.watchdog and time.monotonic() - notified_at > self.notifier.watchdog / 2:
+                notified_at = time.monotonic()
+                self.notifier.notify(WATCHDOG="1")
+        self.notifier.notify(STOPPING="1")
+        self._log_event(logging.INFO, "stopping")
+        return 0
+
+    def check(self, status: Mapping[str, Any], now: float) -> None:
+        """Log how the status differs from the previous one."""
+        leadership = (status["role"], status["term"], status["leader"])
+        if leadership != self.leadership:
+            if status["leader"] is not None and (not self.leadership or leadership[1:] != self.leadership[1:]):
+                self._log_event(
+                    logging.INFO, "leader", leader=status["leader"], term=status["term"], role=status["role"]
+                )
+                self.notifier.notify(STATUS=f"{status['role']} in term {status['term']}, leader {status['leader']}")
+            elif self.leadership and self.leadership[2] is not None and status["leader"] is None:
+                self._log_event(logging.INFO, "no leader", term=status["term"], role=status["role"])
+            self.leadership = leadership
+        self._check_quorum(status, now)
+        if status["disk"]["full"] != self.is_disk_full:
+            self.is_disk_full = status["disk"]["full"]
+            if self.is_disk_full:
+                self._log_event(
+                    logging.WARNING, "no disk space for the log; free some, and the node continues by itself"
+                )
+            else:
+                self._log_event(logging.INFO, "disk space is available again")
+
+    def _stat_secret(self) -> tuple[int, ...] | None:
+        """Return a value that changes when the secret file is written or replaced, or None if there is no file."""
+        if self.secret is None:
+            return None
+        try:
+            stat = os.stat(self.secret)
+        except OSError:
+            return None
+        return stat.st_ino, stat.st_mtime_ns, stat.st_size
+
+    def _check_secret(self) -> None:
+        """Reload the secret if its file has changed. A missing or incomplete file changes nothing."""
+        stamp = self._stat_secret()
+        if stamp is None or (stamp == self.secret_stamp and time.monotonic() < self.secret_reminder_at):
+            return
+        self.secret_stamp, self.secret_reminder_at = stamp, math.inf
+        try:
+            if self.node.reload_secret():
+                self._log_event(logging.INFO, "secret reloaded")
+        except ConfigError as error:
+            self.secret_reminder_at = time.monotonic() + REMINDER_SECONDS
+            message = "cannot use the new secret; keeping the old one, so no new `refuse` line is in force"
+            self._log_event(logging.ERROR, message, error=error)
+
+    def _check_quorum(self, status: Mapping[str, Any], now: float) -> None:
+        if status["leader"] is not None:
+            if self.has_warned:
+                self._log_event(logging.INFO, "leader found again", leader=status["leader"], term=status["term"])
+            self.leaderless_since, self.has_warned = None, False
+            return
+        if self.leaderless_since is None:
+            self.leaderless_since = now
+        if not self.has_warned and now - self.leaderless_since >= LEADERLESS_SECONDS:
+            self.has_warned = True
+            if self.node.join:
+                self._log_event(
+                    logging.WARNING,
+                    f"no leader for {LEADERLESS_SECONDS:.0f} s; if this node was not added yet, run on another "
+                    f"machine: quorate members add {self.node.name} ADDRESS",
+                )
+                return
+            members = len(self.node.first_members)
+            self._log_event(
+                logging.WARNING,
+                f"no leader for {LEADERLESS_SECONDS:.0f} s: a majority of the members must run and reach each "
+                "other; start the others, or compare --members and addresses",
+                reached=status["connections"]["members"] + 1,
+                members=members,
+                needed=members // 2 + 1,
+            )

@@ -1,0 +1,71 @@
+"""Output without tables: bytes as text, percentages, times, and JSON."""
+
+from __future__ import annotations
+
+import base64
+import json
+import time
+from typing import Any
+
+import click
+
+from quorate.cli import visible
+
+__all__ = ["document", "percent", "print_event", "print_json", "readable", "report_done", "utc_time"]
+
+
+def readable(data: bytes) -> str:
+    """Return bytes as one line that cannot control a terminal. Text is unchanged, and the rest becomes escapes.
+
+    >>> readable("Zoë".encode()), readable(b"\\xff\\x1b[2J")
+    ('Zoë', '\\\\xff\\\\x1b[2J')
+    """
+    return visible(data.decode("utf-8", errors="backslashreplace"))
+
+
+def document(**fields: Any) -> dict[str, Any]:
+    """Return fields for JSON. Bytes become text if they are UTF-8, and otherwise ``name_base64``.
+
+    >>> document(key=b"a", value=b"\\xff", revision=3)
+    {'key': 'a', 'value_base64': '/w==', 'revision': 3}
+    """
+    made: dict[str, Any] = {}
+    for name, value in fields.items():
+        if not isinstance(value, bytes):
+            made[name] = value
+            continue
+        try:
+            made[name] = value.decode()
+        except UnicodeDecodeError:
+            made[f"{name}_base64"] = base64.b64encode(value).decode()
+    return made
+
+
+def percent(fraction: float) -> str:
+    return f"{fraction * 100:.2f} %"
+
+
+def utc_time(seconds: float) -> str:
+    """Format seconds since 1970.
+
+    >>> utc_time(1.5)
+    '1970-01-01T00:00:01Z'
+    """
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def print_json(document: Any) -> None:
+    click.echo(json.dumps(document, ensure_ascii=False, indent=2))
+
+
+def print_event(event: str, *, err: bool = False, **fields: Any) -> None:
+    """Print an event as one line of JSON."""
+    click.echo(json.dumps({"event": event, **fields}, ensure_ascii=False), err=err)
+
+
+def report_done(as_json: bool, text: str, **fields: Any) -> None:
+    """Confirm a change."""
+    if as_json:
+        print_json({"done": True, **fields})
+    else:
+        click.echo(visible(text))
