@@ -1,6 +1,6 @@
-"""``python -m quorate`` and the ``quorate`` command.
+"""The entry point of ``python -m quorate`` and of the ``quorate`` command.
 
-Handles Ctrl-C while Python still reads the modules of the command.
+It repairs the process state that a caller may have left, and exits quietly on Ctrl-C during the imports.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["main"]
 def occupy_standard_streams() -> None:
     """Open /dev/null for each closed standard stream, so that no socket or file gets its number.
 
-    The descriptor is closed again in every child: a COMMAND finds its streams as they were given to Quorate.
+    Child processes do not inherit these descriptors, so a COMMAND sees the streams as the caller left them.
     """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if not is_open(number):
@@ -26,7 +26,7 @@ def occupy_standard_streams() -> None:
 
 
 def is_open(descriptor: int) -> bool:
-    """Whether this process has a file under this number."""
+    """Return whether a file descriptor is open."""
     try:
         os.fstat(descriptor)
     except OSError:
@@ -34,8 +34,8 @@ def is_open(descriptor: int) -> bool:
     return True
 
 
-# With SIGCHLD ignored, exit codes of children are lost; flock(1) does the same.
-with suppress(ValueError):  # imported in another thread, which cannot set it
+# If SIGCHLD is ignored, the exit codes of children are lost. flock(1) resets it too.
+with suppress(ValueError):  # only the main thread can set handlers
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 occupy_standard_streams()
 try:

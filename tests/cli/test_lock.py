@@ -91,7 +91,7 @@ from quorate.cli.processes.supervisor import Supervisor
 for command in (["no-such-program"], [sys.argv[1]], ["sh", "-c", "kill -9 $$"], ["sh", "-c", "exit 75"]):
     with Supervisor() as supervisor, Notifier() as notifier:
         settings = {"environment": {}, "remaining": lambda: 60.0, "lease": 60.0, "grace": 1.0}
-        print(run_held(supervisor, notifier, command, tell=lambda *event, **fields: None, **settings))
+        print(run_held(supervisor, notifier, command, report=lambda *event, **fields: None, **settings))
 """
     result = subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, capture_output=True, text=True)
     assert result.stdout.split() == ["127", "126", "137", "75"]

@@ -19,10 +19,9 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from quorate.cli import main
-from quorate.cli.commands.ring import comparison as _ring_demo
-from quorate.cli.commands.ring import picture as _ring_picture
+from quorate.cli.commands.ring import comparison, picture
 from quorate.cli.commands.ring.members import parse_member, parse_members
-from quorate.cli.output import tables as _output
+from quorate.cli.output import tables
 from quorate.errors import InvalidArgument
 from quorate.ring import Member, Ring
 
@@ -50,7 +49,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
 
     from quorate.cli.commands import ring
 
-    for module in (_output, ring, _ring_demo):
+    for module in (tables, ring, comparison):
         monkeypatch.setattr(module, "console", console)
     monkeypatch.setattr(ring, "is_terminal", lambda: True)
     return screen
@@ -327,13 +326,13 @@ def test_svg_of_one_node_and_of_very_many_points() -> None:
 
 def test_arcs_cover_the_circle() -> None:
     points = [(1 << 62, "a"), (1 << 63, "b"), (3 << 62, "b")]
-    arcs = _ring_picture.Circle(points, ["a", "b"]).arcs()
+    arcs = picture.Circle(points, ["a", "b"]).arcs()
     assert arcs == [(0.0, 0.25, 0), (0.25, 0.75, 1), (0.75, 1.0, 0)]
 
 
 def test_text_picture_shows_each_quarter_in_its_place() -> None:
     points = [(1 << 62, "east"), (1 << 63, "south"), (3 << 62, "west"), ((1 << 64) - 1, "north")]
-    lines = _ring_picture.picture(points, ["east", "south", "west", "north"], rows=16, color=False)
+    lines = picture.terminal_lines(points, ["east", "south", "west", "north"], rows=16, color=False)
     text = [line.plain for line in lines]
     assert text[3][-8:].strip() == "A" * len(text[3][-8:].strip())  # the first quarter ends with the point at its end
     assert set(text[12][20:].strip()) == {"B"}
@@ -398,8 +397,8 @@ def test_demo_prints_readable_text(tmp_path: Path, terminal: io.StringIO) -> Non
 
 
 def test_demo_works_without_a_file_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_ring_demo, "DICTIONARIES", ())
-    monkeypatch.setattr(_ring_demo, "KEYS_MAX", 500)
+    monkeypatch.setattr(comparison, "DICTIONARIES", ())
+    monkeypatch.setattr(comparison, "KEYS_MAX", 500)
     assert run_json("demo")["keys"] == 500
 
 

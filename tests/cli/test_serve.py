@@ -21,7 +21,7 @@ from quorate.cli import main
 from quorate.cli.commands import serve as serve_module
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
-from quorate.cli.output.logs import begin
+from quorate.cli.output.logs import configure_logging
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NodeFailed
 
@@ -339,9 +339,9 @@ def test_an_unwritable_directory_is_refused_with_advice(tmp_path: Path) -> None:
 
 def test_errors_of_the_system_come_with_advice(tmp_path: Path) -> None:
     for number, advice in ((13, "make it accessible"), (30, "read-only"), (28, "free some disk space")):
-        with pytest.raises(ConfigError, match=f"data: .*{advice}"), serve_module.explained(Path("data")):
+        with pytest.raises(ConfigError, match=f"data: .*{advice}"), serve_module.explaining_os_errors(Path("data")):
             raise OSError(number, os.strerror(number))
-    with pytest.raises(OSError, match="too many"), serve_module.explained(None):
+    with pytest.raises(OSError, match="too many"), serve_module.explaining_os_errors(None):
         raise OSError(24, "too many open files")
 
 
@@ -374,7 +374,7 @@ class Node:
 def test_monitor_logs_only_changes() -> None:
     stream = io.StringIO()
     node = Node()
-    monitor = NodeMonitor(node, begin(stream, level="info", form="text"), SystemdNotifier({}))  # type: ignore[arg-type]
+    monitor = NodeMonitor(node, configure_logging(stream, level="info", log_format="text"), SystemdNotifier({}))  # type: ignore[arg-type]
     monitor.leaderless_since = 0.0
 
     def look(now: float, **changed: Any) -> list[str]:
@@ -408,19 +408,19 @@ def test_failed_node_ends_the_command_with_its_reason() -> None:
             return False
 
     stream = io.StringIO()
-    monitor = NodeMonitor(Failed(), begin(stream, level="info", form="text"), SystemdNotifier({}))  # type: ignore[arg-type]
+    monitor = NodeMonitor(Failed(), configure_logging(stream, level="info", log_format="text"), SystemdNotifier({}))  # type: ignore[arg-type]
     assert monitor.run(Never()) == 1  # type: ignore[arg-type]
     assert stream.getvalue().splitlines()[-1].endswith('ERROR the node failed node=a error="the disk is gone"')
 
 
 def test_log_records_stay_on_one_line() -> None:
     stream = io.StringIO()
-    log = begin(stream, level="debug", form="text")
+    log = configure_logging(stream, level="debug", log_format="text")
     log.debug("two\nlines", extra={"fields": {"text": 'a "b"\nc', "empty": "", "plain": "x"}})
     assert stream.getvalue().split(" ", 1)[1] == 'DEBUG two lines text="a \\"b\\"\\nc" empty="" plain=x\n'
     stream.truncate(0)
     stream.seek(0)
-    begin(stream, level="info", form="json").debug("not this")
+    configure_logging(stream, level="info", log_format="json").debug("not this")
     try:
         raise KeyError("x")
     except KeyError:

@@ -9,7 +9,7 @@ import pytest
 import quorate
 from cli.running import invoke
 from quorate.cli.commands.ring.members import parse_members
-from quorate.cli.inputs.settings import MembersOption
+from quorate.cli.inputs.settings import MembersParam
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_other_markup_in_a_list_of_nodes_is_refused(texts: list[str]) -> None:
 
 
 def test_members_may_have_comments_and_spaces() -> None:
-    assert MembersOption().convert("a = h:1  # was c=h:3\nb=h:2", None, None) == {"a": "h:1", "b": "h:2"}
+    assert MembersParam().convert("a = h:1  # was c=h:3\nb=h:2", None, None) == {"a": "h:1", "b": "h:2"}
 
 
 @pytest.mark.parametrize(

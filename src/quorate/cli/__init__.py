@@ -1,8 +1,10 @@
-"""The ``quorate`` command. Each group of subcommands has a module that is imported only when it is called.
+"""The ``quorate`` command.
 
-This file finds the commands, and turns exceptions into messages and exit codes.
+This file imports each command when it is called, and turns exceptions into messages and exit codes: 0 for success, 1
+for a failure, and 2 for a usage error.
 
-Exit codes: 0 done; 1 the command could not do its work; 2 the command was called wrongly.
+The commands are in ``commands``. Their helpers are in ``inputs``, ``output``, ``processes`` and ``data``, which never
+import a command.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from quorate.version import __version__
 __all__ = ["main", "visible"]
 
 COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
-    # name: (module, object in it, the line that `quorate --help` shows)
-    "app": ("quorate.cli.commands.app", "app", "Run the workers of an app, and manage them."),
-    "bench": ("quorate.cli.commands.bench", "bench", "Measure a cluster against this machine's disk and network."),
+    # name: (module, attribute, summary for `quorate --help`)
+    "app": ("quorate.cli.commands.app", "app", "Run and manage the workers of an app."),
+    "bench": ("quorate.cli.commands.bench", "bench", "Benchmark a cluster against this machine's disk and network."),
     "check": ("quorate.cli.commands.check", "check", "Verify the data directory of a stopped node."),
     "console": ("quorate.cli.commands.console", "console", "Show the cluster and its apps in a browser."),
     "delete": ("quorate.cli.commands.keys", "delete", "Delete a key, or all keys with a prefix."),
@@ -34,20 +36,20 @@ COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
     "members": ("quorate.cli.commands.members", "members", "List and change the members of the cluster."),
     "put": ("quorate.cli.commands.keys", "put", "Set a key."),
     "range": ("quorate.cli.commands.keys", "range_", "List keys."),
-    "recover": ("quorate.cli.commands.recover", "recover", "Make a new cluster from one surviving data directory."),
+    "recover": ("quorate.cli.commands.recover", "recover", "Create a new cluster from one surviving data directory."),
     "ring": ("quorate.cli.commands.ring", "ring", "Show which node owns which key, and what moves."),
-    "secret": ("quorate.cli.commands.secret", "secret", "Make the secret of a cluster, and grants for its clients."),
+    "secret": ("quorate.cli.commands.secret", "secret", "Create a cluster secret, and grants for its clients."),
     "serve": ("quorate.cli.commands.serve", "serve", "Run one node of a cluster."),
-    "services": ("quorate.cli.commands.services", "services", "Register services, and find them."),
+    "services": ("quorate.cli.commands.services", "services", "Register and discover services."),
     "sim": ("quorate.cli.commands.sim", "sim", "Simulate clusters under faults, with many seeds."),
     "snapshot": ("quorate.cli.commands.snapshot", "snapshot", "Save a backup, or restore one into a new cluster."),
-    "status": ("quorate.cli.commands.status", "status", "Show every member of the cluster."),
-    "torture": ("quorate.cli.commands.torture", "torture", "Torture a real cluster, and verify what its clients saw."),
-    "transfer": ("quorate.cli.commands.members", "transfer", "Change the leader."),
+    "status": ("quorate.cli.commands.status", "status", "Show the status of every member."),
+    "torture": ("quorate.cli.commands.torture", "torture", "Inject faults into a real cluster and check the results."),
+    "transfer": ("quorate.cli.commands.members", "transfer", "Transfer the leadership to another member."),
     "up": ("quorate.cli.commands.up", "up", "Run a cluster on this machine."),
     "watch": ("quorate.cli.commands.keys", "watch", "Print each change of a key."),
 }
-"""The help is here too, so that ``quorate --help`` imports no command."""
+"""The summaries are here, so that ``quorate --help`` imports no command."""
 
 USAGE_ERRORS: Final = (InvalidArgument, LimitExceeded, ConfigError, EmptyRing)
 
@@ -71,11 +73,11 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, COMMANDS[name][2]) for name in self.list_commands(ctx)])
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command. Exceptions of Quorate and of files become one line instead of a traceback."""
+        """Run the command. Quorate errors and OS errors become one line instead of a traceback."""
         try:
             return self._invoke(ctx)
         except click.NoSuchOption as error:
-            if error.ctx is None or not any(isinstance(each, click.Argument) for each in error.ctx.command.params):
+            if error.ctx is None or not any(isinstance(p, click.Argument) for p in error.ctx.command.params):
                 raise
             advice = f"To pass {error.option_name!r} as a value, write -- before it."
             raise click.UsageError(f"{error.format_message()} {advice}", error.ctx) from None
@@ -94,7 +96,7 @@ class LazyGroup(click.Group):
             raise click.UsageError(f"{error.object!r} is not valid UTF-8; names, addresses and URLs must be") from error
         except OSError as error:
             if error.errno == errno.EPIPE:
-                raise  # the reader of a pipe has closed it, and click ends without a message
+                raise  # the reader closed the pipe, and click exits quietly
             raise click.ClickException(_message(error)) from error
 
 
@@ -107,7 +109,7 @@ def visible(text: str, *, keep: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(
-        one if one.isprintable() or one in keep else one.encode("unicode_escape").decode("ascii") for one in text
+        char if char.isprintable() or char in keep else char.encode("unicode_escape").decode("ascii") for char in text
     )
 
 

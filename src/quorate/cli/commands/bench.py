@@ -1,7 +1,7 @@
-"""``quorate bench``: what a cluster gives to one Python client, beside what disk and loopback give in the same run.
+"""``quorate bench``: measure a cluster from one Python thread, and this machine's disk and loopback for comparison.
 
-Goes through the public client, one thread; the rows called native ask without Python, and show what the cluster takes.
-Figures of a cluster on other machines stand beside *this* machine's disk.
+The rows named "native" bypass Python and show the capacity of the cluster. The baselines always come from this machine,
+even if the cluster runs elsewhere.
 """
 
 from __future__ import annotations
@@ -34,16 +34,17 @@ __all__ = ["bench"]
 PREFIX: Final = "quorate-bench/"
 KEYS: Final = 1000
 PROBES: Final = 200
-RECORD: Final = 128
-"""Bytes of one fdatasync and of one round trip: about what a small put costs."""
-ECHO: Final = """
+RECORD_BYTES: Final = 128
+"""The size of each write and round trip of the baselines, which is about that of a small put."""
+LOAD_FIELDS: Final = ("asked", "failed", "rate", "p50_us", "p99_us")
+ECHO_SERVER: Final = """
 import socket
 with socket.create_server(("127.0.0.1", 0)) as server:
     print(server.getsockname()[1], flush=True)
-    with server.accept()[0] as line:
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while data := line.recv(65536):
-            line.sendall(data)
+    with server.accept()[0] as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        while data := connection.recv(65536):
+            connection.sendall(data)
 """
 
 Step = Callable[[int], object]
@@ -68,10 +69,11 @@ Step = Callable[[int], object]
 def bench(
     count: int, size: int, window: tuple[int, ...], directory: Path, url: str | None, timeout: float, as_json: bool
 ) -> None:
-    """Measure puts and reads of a cluster, beside the disk and the loopback network of this machine.
+    """Measure the writes and reads of a cluster, and compare them with this machine's disk and network.
 
-    This writes keys below quorate-bench/ and deletes them afterwards. Exit codes: 0 measured; 1 the cluster did not
-    answer.
+    The command writes keys under quorate-bench/ and deletes them afterwards.
+
+    Exit codes: 0 success; 1 the cluster did not answer.
     """
     rows: list[dict[str, Any]] = []
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
@@ -81,19 +83,19 @@ def bench(
         connect(url) as client,
     ):
 
-        def timed(what: str, step: Step, calls: int) -> None:
-            rows.append({"what": what, **_one_by_one(step, bar.track(range(calls), description=what))})
+        def timed(label: str, step: Step, calls: int) -> None:
+            rows.append({"what": label, **_sequential(step, bar.track(range(calls), description=label))})
 
         value = bytes(size)
         try:
             client.put(f"{PREFIX}0", value, timeout=timeout)
-            with _synced(directory) as sync, _echo() as echo:
+            with _disk_probe(directory) as sync, _loopback_probe() as echo:
                 timed("fdatasync of this disk", sync, PROBES)
                 timed("loopback round trip", echo, PROBES)
                 timed("put", lambda i: client.put(_key(i), value, timeout=timeout), count)
-                rows += [_windowed(client, value, each, count * 10, timeout, bar) for each in window]
-                rows += [_native(client, value, each, count * min(each, 64), timeout, bar) for each in (1, *window)]
-                rows.append(_many(client, value, count * 20, timeout, bar))
+                rows += [_windowed(client, value, depth, count * 10, timeout, bar) for depth in window]
+                rows += [_native(client, value, depth, count * min(depth, 64), timeout, bar) for depth in (1, *window)]
+                rows.append(_batched(client, value, count * 20, timeout, bar))
                 timed("get", lambda i: client.get(_key(i), timeout=timeout), count)
                 timed("get, local", lambda i: client.get(_key(i), consistency="local", timeout=timeout), count)
                 timed("fdatasync of this disk, again", sync, PROBES)
@@ -103,125 +105,118 @@ def bench(
         print_json({"size": size, "rows": rows})
         return
     out = console()
-    shown = table(out, "what", "per second", "p50 µs", "p99 µs")
+    listing = table(out, "what", "per second", "p50 µs", "p99 µs")
     for row in rows:
-        shown.add_row(row["what"], f"{row['rate']:,.0f}", f"{row['p50_us']:,.0f}", f"{row['p99_us']:,.0f}")
-    out.print(shown)
+        listing.add_row(row["what"], f"{row['rate']:,.0f}", f"{row['p50_us']:,.0f}", f"{row['p99_us']:,.0f}")
+    out.print(listing)
     for row in rows:
         if row.get("failed"):
-            became = ", ".join(f"{count:,} {name}" for name, count in sorted(row["failed"].items()))
-            out.print(f"{row['what']}: {sum(row['failed'].values()):,} of {row['asked']:,} puts failed: {became}")
-    floor = (rows[0]["p50_us"] + rows[-1]["p50_us"]) / 2 + rows[1]["p50_us"]  # disks change from minute to minute
+            errors = ", ".join(f"{count:,} {name}" for name, count in sorted(row["failed"].items()))
+            out.print(f"{row['what']}: {sum(row['failed'].values()):,} of {row['asked']:,} puts failed: {errors}")
+    baseline_us = (rows[0]["p50_us"] + rows[-1]["p50_us"]) / 2 + rows[1]["p50_us"]  # disk latency drifts
     put = next(row for row in rows if row["what"] == "put")
-    out.print(
-        f"one fdatasync and one round trip take {floor:,.0f} µs; a put takes {put['p50_us'] / floor:.2f}× as long"
-    )
+    ratio = put["p50_us"] / baseline_us
+    out.print(f"one fdatasync and one round trip take {baseline_us:,.0f} µs; a put takes {ratio:.2f}× as long")
 
 
 def _key(number: int) -> str:
     return f"{PREFIX}{number % KEYS}"
 
 
-def _summary(times: list[float], took: float) -> dict[str, float]:
+def _summary(times: list[float], seconds: float) -> dict[str, float]:
     times.sort()
-    at = {name: times[int((len(times) - 1) * part)] * 1e6 for name, part in (("p50_us", 0.5), ("p99_us", 0.99))}
-    return {"count": len(times), "rate": len(times) / took, **at}
+    percentiles = {
+        name: times[int((len(times) - 1) * fraction)] * 1e6 for name, fraction in (("p50_us", 0.5), ("p99_us", 0.99))
+    }
+    return {"count": len(times), "rate": len(times) / seconds, **percentiles}
 
 
-def _one_by_one(step: Step, numbers: Any) -> dict[str, float]:
+def _sequential(step: Step, numbers: Any) -> dict[str, float]:
     times = []
-    begin = time.perf_counter()
+    started = time.perf_counter()
     for number in numbers:
-        at = time.perf_counter()
+        sent_at = time.perf_counter()
         step(number)
-        times.append(time.perf_counter() - at)
-    return _summary(times, time.perf_counter() - begin)
+        times.append(time.perf_counter() - sent_at)
+    return _summary(times, time.perf_counter() - started)
 
 
 def _windowed(client: Client, value: bytes, window: int, count: int, timeout: float, bar: Progress) -> dict[str, Any]:
-    """Keeps ``window`` puts on their way; each is timed from its call until its turn to be looked at."""
-    what = f"put, {window} on their way"
-    waiting: deque[tuple[float, Any]] = deque()
+    """Keep ``window`` puts in flight. Each one is timed until its result is collected."""
+    label = f"put, {window} on their way"
+    pending: deque[tuple[float, Any]] = deque()
     times = []
-    begin = time.perf_counter()
+    started = time.perf_counter()
 
-    def take() -> None:
-        at, future = waiting.popleft()
+    def finish_oldest() -> None:
+        sent_at, future = pending.popleft()
         future.result()
-        times.append(time.perf_counter() - at)
+        times.append(time.perf_counter() - sent_at)
 
-    for number in bar.track(range(count), description=what):
-        if len(waiting) == window:
-            take()
-        waiting.append((time.perf_counter(), client.submit(op.put(_key(number), value), timeout=timeout)))
-    while waiting:
-        take()
-    return {"what": what, **_summary(times, time.perf_counter() - begin)}
+    for number in bar.track(range(count), description=label):
+        if len(pending) == window:
+            finish_oldest()
+        pending.append((time.perf_counter(), client.submit(op.put(_key(number), value), timeout=timeout)))
+    while pending:
+        finish_oldest()
+    return {"what": label, **_summary(times, time.perf_counter() - started)}
 
 
 def _native(client: Client, value: bytes, window: int, count: int, timeout: float, bar: Progress) -> dict[str, Any]:
-    """Keeps ``window`` puts on their way without Python; outside of a session, and each asked once."""
-    what = f"native, {window:,} on their way"
+    """Keep ``window`` puts in flight from native code, without a session and without retries."""
+    label = f"native, {window:,} on their way"
     backend = client._core.backend
     assert isinstance(backend, NativeBackend)
     puts = [op.put(_key(number), value).command(client._core.prefix) for number in range(KEYS)]
-    task = bar.add_task(what, total=None)
-    found = backend.load(puts, count=count, window=window, timeout=timeout)
+    task = bar.add_task(label, total=None)
+    result = backend.load(puts, count=count, window=window, timeout=timeout)
     bar.remove_task(task)
-    names = {
-        "done": "count",
-        "asked": "asked",
-        "failed": "failed",
-        "rate": "rate",
-        "p50_us": "p50_us",
-        "p99_us": "p99_us",
-    }
-    return {"what": what, **{name: found[own] for own, name in names.items()}}
+    return {"what": label, "count": result["done"], **{name: result[name] for name in LOAD_FIELDS}}
 
 
-def _many(client: Client, value: bytes, count: int, timeout: float, bar: Progress) -> dict[str, Any]:
-    """Batches by put_many; a batch's time is that of each of its puts."""
-    what, batch, times = "put_many, 1,000 each", 1000, []
-    begin = time.perf_counter()
-    for first in bar.track(range(0, count, batch), description=what):
-        at = time.perf_counter()
+def _batched(client: Client, value: bytes, count: int, timeout: float, bar: Progress) -> dict[str, Any]:
+    """Write batches with put_many. Each put counts with the latency of its batch."""
+    label, batch, times = "put_many, 1,000 each", 1000, []
+    started = time.perf_counter()
+    for first in bar.track(range(0, count, batch), description=label):
+        sent_at = time.perf_counter()
         client.put_many([(_key(first + number), value) for number in range(batch)], timeout=timeout)
-        times += [time.perf_counter() - at] * batch
-    return {"what": what, **_summary(times, time.perf_counter() - begin)}
+        times += [time.perf_counter() - sent_at] * batch
+    return {"what": label, **_summary(times, time.perf_counter() - started)}
 
 
 @contextmanager
-def _synced(directory: Path) -> Iterator[Step]:
-    """One small write into a file that was filled before, and one fdatasync, as the log does it."""
+def _disk_probe(directory: Path) -> Iterator[Step]:
+    """Yield a step that does what the log does: a small write to a preallocated file, then fdatasync."""
     with tempfile.TemporaryFile(dir=directory, prefix=".quorate-bench-") as file:
-        file.write(bytes(RECORD * PROBES * 2))
+        file.write(bytes(RECORD_BYTES * PROBES * 2))
         file.flush()
         os.fsync(file.fileno())
-        place = 0
+        offset = 0
 
         def step(number: int) -> None:
-            nonlocal place
-            os.pwrite(file.fileno(), b"x" * RECORD, place % (RECORD * PROBES * 2))
+            nonlocal offset
+            os.pwrite(file.fileno(), b"x" * RECORD_BYTES, offset % (RECORD_BYTES * PROBES * 2))
             os.fdatasync(file.fileno())
-            place += RECORD
+            offset += RECORD_BYTES
 
         yield step
 
 
 @contextmanager
-def _echo() -> Iterator[Step]:
-    """A round trip to another process of this machine."""
-    with subprocess.Popen([sys.executable, "-I", "-c", ECHO], stdout=subprocess.PIPE, text=True) as process:
+def _loopback_probe() -> Iterator[Step]:
+    """Yield a step that makes a TCP round trip to another process on this machine."""
+    with subprocess.Popen([sys.executable, "-I", "-c", ECHO_SERVER], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
-            with socket.create_connection(("127.0.0.1", int(process.stdout.readline())), timeout=10.0) as line:
-                line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with socket.create_connection(("127.0.0.1", int(process.stdout.readline())), timeout=10.0) as connection:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
                 def step(number: int) -> None:
-                    line.sendall(b"x" * RECORD)
-                    left = RECORD
-                    while left:
-                        left -= len(line.recv(left))
+                    connection.sendall(b"x" * RECORD_BYTES)
+                    remaining = RECORD_BYTES
+                    while remaining:
+                        remaining -= len(connection.recv(remaining))
 
                 yield step
         finally:

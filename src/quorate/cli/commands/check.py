@@ -1,7 +1,4 @@
-"""``quorate check DIR``: verifies a data directory offline and prints what is there.
-
-Shows what :mod:`quorate.storage.offline` finds, and finds nothing by itself.
-"""
+"""``quorate check DIR``: verify a data directory with :mod:`quorate.storage.offline` and print the result."""
 
 from __future__ import annotations
 
@@ -20,73 +17,75 @@ from quorate.storage.offline import Check, check_directory
 
 __all__ = ["check"]
 
-FILES_WORTH_A_BAR = 4
+PROGRESS_BAR_FILES_MIN = 4
 
 
 @click.command()
 @click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @json_option
 def check(directory: Path, as_json: bool) -> None:
-    """Verify the data directory of a stopped node, and print what it holds.
+    """Verify the data directory of a stopped node, and summarize its contents.
 
-    This reads every record and snapshot and compares the checksums. It changes nothing. An incomplete last write, as a
-    power failure leaves it, is not damage: the next start removes it.
+    The command reads every record and snapshot and verifies the checksums. It changes nothing. An incomplete last write
+    after a power failure is not damage: the next start removes it.
 
     Exit codes: 0 intact; 1 damaged, with file, offset and advice; 2 the directory is in use or holds no data.
     """
-    found = verify(directory)
+    result = verify(directory)
     if as_json:
-        print_json(found.document())
+        print_json(result.document())
     else:
-        show(found)
-    sys.exit(0 if found.whole else 1)
+        show(result)
+    sys.exit(0 if result.whole else 1)
 
 
 def verify(directory: Path) -> Check:
-    """The check, with a progress bar on a terminal if there is much to read."""
+    """Check the directory. On a terminal, show a progress bar if there are many files."""
     bars = Progress(
         TextColumn("reading"), BarColumn(), MofNCompleteColumn(), console=console(stderr=True), transient=True
     )
     task = bars.add_task("reading", visible=False)
 
-    def step(done: int, whole: int) -> None:
-        bars.update(task, completed=done, total=whole, visible=whole >= FILES_WORTH_A_BAR)
+    def step(done: int, total: int) -> None:
+        bars.update(task, completed=done, total=total, visible=total >= PROGRESS_BAR_FILES_MIN)
 
     with bars:
         return check_directory(directory, progress=step)
 
 
-def show(found: Check) -> None:
-    """The result for people."""
+def show(result: Check) -> None:
+    """Print the result as text."""
     out = console()
     rows = table(out, "", "", left=2)
     rows.show_header = False
-    who = found.identity
-    if who is not None:
-        rows.add_row("node", f"{who.node} {visible(who.name)}".strip())
-        rows.add_row("cluster", who.cluster.hex())
-        rows.add_row("incarnation", f"{who.incarnation:016x}")
-    if found.hard_state is not None:
-        term, vote, commit = found.hard_state
+    identity = result.identity
+    if identity is not None:
+        rows.add_row("node", f"{identity.node} {visible(identity.name)}".strip())
+        rows.add_row("cluster", identity.cluster.hex())
+        rows.add_row("incarnation", f"{identity.incarnation:016x}")
+    if result.hard_state is not None:
+        term, vote, commit = result.hard_state
         rows.add_row("term", str(term))
         rows.add_row("vote", str(vote) if vote else "none")
         rows.add_row("committed", f"up to entry {commit}, as far as this node knows")
-    if found.last is not None and found.base is not None:
-        first = found.base[1] + 1
-        what = f"{first} to {found.last[1]}" if found.entries else f"none after {found.base[1]}"
-        rows.add_row("entries", f"{what}, last of term {found.last[0]}")
-        rows.add_row("segments", f"{len(found.segments)}, with {found.records} records")
-    for each in found.snapshots:
-        rows.add_row("snapshot", f"up to entry {each['index']} of term {each['term']}, {each['bytes']} bytes")
+    if result.last is not None and result.base is not None:
+        first = result.base[1] + 1
+        span = f"{first} to {result.last[1]}" if result.entries else f"none after {result.base[1]}"
+        rows.add_row("entries", f"{span}, last of term {result.last[0]}")
+        rows.add_row("segments", f"{len(result.segments)}, with {result.records} records")
+    for snapshot in result.snapshots:
+        rows.add_row(
+            "snapshot", f"up to entry {snapshot['index']} of term {snapshot['term']}, {snapshot['bytes']} bytes"
+        )
     if rows.row_count:
         out.print(rows)
-    for notice in found.notices:
+    for notice in result.notices:
         out.print(Text.assemble(("note: ", "yellow"), visible(notice)))
-    for problem in found.problems:
-        place = problem["file"] or found.path
+    for problem in result.problems:
+        location = problem["file"] or result.path
         if problem["offset"] is not None:
-            place += f", offset {problem['offset']}"
-        out.print(Text.assemble(("damaged: ", "red"), visible(f"{place}: {problem['reason']}")))
+            location += f", offset {problem['offset']}"
+        out.print(Text.assemble(("damaged: ", "red"), visible(f"{location}: {problem['reason']}")))
         if problem["advice"]:
             out.print(visible(f"  {problem['advice']}"))
-    out.print(Text("whole", "green") if found.whole else Text(f"{len(found.problems)} problem(s)", "red"))
+    out.print(Text("whole", "green") if result.whole else Text(f"{len(result.problems)} problem(s)", "red"))

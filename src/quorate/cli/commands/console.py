@@ -16,7 +16,7 @@ import click
 
 from quorate.backends.urls import is_service_url
 from quorate.cli.inputs.options import client_options
-from quorate.cli.output.logs import begin
+from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.parent import die_with_parent
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError
@@ -29,9 +29,11 @@ SURVEY_SECONDS: Final = 2.0
 
 
 @click.command()
-@click.option("--listen", metavar="HOST:PORT", help=f"Where to listen.  [default: {HOST}:{PORT}, or any free port]")
-@click.option("--insecure", is_flag=True, help="Allow --listen beyond loopback, as a container needs. There is no TLS.")
-@click.option("--allow-actions", is_flag=True, help="Offer to drain, trigger, retry, release and transfer.")
+@click.option(
+    "--listen", metavar="HOST:PORT", help=f"Address to listen on.  [default: {HOST}:{PORT}, or any free port]"
+)
+@click.option("--insecure", is_flag=True, help="Allow a non-loopback --listen, for containers. There is no TLS.")
+@click.option("--allow-actions", is_flag=True, help="Enable the drain, trigger, retry, release and transfer actions.")
 @click.option("--parent", type=int, hidden=True)
 @client_options
 def console(
@@ -40,12 +42,12 @@ def console(
 ) -> None:  # fmt: skip
     """Show the cluster and its apps in a browser, until Ctrl-C.
 
-    Open the link that it prints. The link contains a token, which is new at each start.
+    Open the link that it prints. The link contains a token, which changes at each start.
     """
     import asyncio
 
     from quorate import aio
-    from quorate.cli.commands.status import look
+    from quorate.cli.commands.status import query_members
 
     if parent is not None:
         die_with_parent(parent)
@@ -58,18 +60,18 @@ def console(
 
     async def serve(listener: socket.socket) -> None:
         token, address = secrets.token_urlsafe(24), Address(*listener.getsockname()[:2])
-        survey = None if is_service_url(url) else functools.partial(look, url, min(timeout, SURVEY_SECONDS))
+        survey = None if is_service_url(url) else functools.partial(query_members, url, min(timeout, SURVEY_SECONDS))
         async with aio.connect(url, timeout=timeout) as client:
             link = f"http://{address if LOOPBACK.fullmatch(str(address)) else f'{HOST}:{address.port}'}/?token={token}"
             click.echo(json.dumps({"url": link}) if as_json else f"console: {link}")
             async with open_server(client, survey, token=token, allow_actions=allow_actions) as server:
                 await server.serve([listener])
 
-    begin(sys.stderr, level="info" if parent is None else "error", form="text")
+    configure_logging(sys.stderr, level="info" if parent is None else "error", log_format="text")
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for commands in the background
     with _listen(listen, insecure) as listener, contextlib.suppress(KeyboardInterrupt):
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a body waits for the ACK of its headers
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each body waits for the ACK of its headers
         asyncio.run(serve(listener))
 
 

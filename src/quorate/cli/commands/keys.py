@@ -1,6 +1,6 @@
-"""``quorate get | put | delete | range | watch``: keys and values from the shell.
+"""``quorate get``, ``put``, ``delete``, ``range`` and ``watch``: keys and values from the shell.
 
-Values go in and out as they are, byte for byte; lists are for people, or JSON for programs.
+``get`` and ``put`` pass values through byte for byte. Listings are escaped text, or JSON.
 """
 
 from __future__ import annotations
@@ -22,25 +22,27 @@ from quorate.store import KeyValue
 
 __all__ = ["delete", "get", "put", "range_", "watch"]
 
-VALUE_SHOWN: Final = 60
-"""Characters of a value in a list."""
-VALUE_SHOWN_MIN: Final = 12
-"""The same where the terminal is narrow or the keys are long."""
+VALUE_WIDTH: Final = 60
+"""The number of characters of a value that a listing shows."""
+VALUE_WIDTH_MIN: Final = 12
+"""The lower bound of that number, for narrow terminals and long keys."""
 
-local_option = click.option("--local", is_flag=True, help="Read from the nearest node, whose copy may be slightly old.")
+local_option = click.option(
+    "--local", is_flag=True, help="Read from the nearest node, whose copy may be slightly stale."
+)
 
 
 def _consistency(local: bool) -> Any:
     return "local" if local else "linearizable"
 
 
-def _described(found: KeyValue, *, value: bool = True) -> dict[str, Any]:
-    fields = document(key=found.key, **({"value": found.value} if value else {}))
+def _entry_json(entry: KeyValue, *, value: bool = True) -> dict[str, Any]:
+    fields = document(key=entry.key, **({"value": entry.value} if value else {}))
     return fields | {
-        "create_revision": found.create_revision,
-        "mod_revision": found.mod_revision,
-        "version": found.version,
-        "session": found.session,
+        "create_revision": entry.create_revision,
+        "mod_revision": entry.mod_revision,
+        "version": entry.version,
+        "session": entry.session,
     }
 
 
@@ -54,15 +56,15 @@ def get(key: bytes, local: bool, url: str | None, timeout: float, as_json: bool)
     Exit codes: 0 printed; 1 the key does not exist, or the cluster did not answer.
     """
     with connect(url) as client:
-        found = client.get(key, consistency=_consistency(local), timeout=timeout)
-    if found is None:
+        entry = client.get(key, consistency=_consistency(local), timeout=timeout)
+    if entry is None:
         raise click.ClickException(f"no such key: '{readable(key)}'")
     if as_json:
-        print_json(_described(found))
+        print_json(_entry_json(entry))
         return
     out = sys.stdout.buffer
-    out.write(found.value)
-    if sys.stdout.isatty() and not found.value.endswith(b"\n"):
+    out.write(entry.value)
+    if sys.stdout.isatty() and not entry.value.endswith(b"\n"):
         out.write(b"\n")
     out.flush()
 
@@ -80,24 +82,25 @@ def get(key: bytes, local: bool, url: str | None, timeout: float, as_json: bool)
 def put(
     key: bytes, value: bytes | None, if_revision: int | None, url: str | None, timeout: float, as_json: bool
 ) -> None:
-    """Set KEY to VALUE, or without VALUE to what standard input holds, and print the revision.
+    """Set KEY to VALUE and print the revision.
 
-    An empty standard input is refused; `quorate put KEY ''` stores an empty value.
+    Without VALUE, the value is read from standard input, which must not be empty. `quorate put KEY ''` stores an empty
+    value.
 
-    Exit codes: 0 done, durably on a majority; 1 not done, or not known: the message says which; also when
-    --if-revision does not hold.
+    Exit codes: 0 stored durably on a majority; 1 --if-revision does not match, the write failed, or its outcome is
+    unknown (the message says which).
     """
-    data = _standard_input(key) if value is None else value
+    data = _read_value(key) if value is None else value
     with connect(url) as client:
         if if_revision is None:
             revision = client.put(key, data, timeout=timeout)
         else:
             swap = client.compare_and_set(key, data, if_revision, timeout=timeout)
             if not swap:
-                found = f"at revision {swap.revision}" if swap.revision else "missing"
+                actual = f"at revision {swap.revision}" if swap.revision else "missing"
                 expected = f"at revision {if_revision}" if if_revision else "missing"
                 raise click.ClickException(
-                    f"not written: '{readable(key)}' is {found}, not {expected} as --if-revision requires"
+                    f"not written: '{readable(key)}' is {actual}, not {expected} as --if-revision requires"
                 )
             revision = swap.revision
     if as_json:
@@ -106,8 +109,8 @@ def put(
         click.echo(revision)
 
 
-def _standard_input(key: bytes) -> bytes:
-    """The value on standard input. An empty one is refused, because it is mostly an unset variable."""
+def _read_value(key: bytes) -> bytes:
+    """Return the value on standard input. Refuse an empty one, which usually comes from an unset variable."""
     if sys.stdin is not None:
         if sys.stdin.isatty():
             click.echo("reading the value from the terminal; finish with Ctrl-D", err=True)
@@ -129,7 +132,7 @@ def _standard_input(key: bytes) -> bytes:
 def delete(key: bytes | None, prefix: bool, everything: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Delete KEY, and print how many keys were deleted.
 
-    Exit codes: 0 done, even if the key did not exist; 1 not done, or unknown.
+    Exit codes: 0 done, even if the key did not exist; 1 the delete failed, or its outcome is unknown.
     """
     if everything and (key is not None or prefix):
         raise click.UsageError("--all deletes every key; omit KEY and --prefix")
@@ -171,52 +174,52 @@ def range_(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """List all keys from START on, in the order of their bytes, up to END, which is not listed.
+    """List the keys from START up to, but not including, END, in byte order.
 
-    `quorate range config/` also lists what sorts after config/. For the keys that begin with it, write
+    `quorate range config/` also lists the keys that sort after config/. For only the keys with that prefix, use
     `quorate range --prefix config/`.
 
-    Exit codes: 0 listed, also if there is none; 1 the cluster did not answer.
+    Exit codes: 0 success, even if there are no keys; 1 the cluster did not answer.
     """
     if prefix is not None and (start or end):
         raise click.UsageError("invalid range: give either --prefix, or START and END, not both")
-    where = {"prefix": prefix} if prefix is not None else {"start": start, "end": end}
+    bounds = {"prefix": prefix} if prefix is not None else {"start": start, "end": end}
     with connect(url) as client:
         if count:
-            number = client.count(**where, consistency=_consistency(local), timeout=timeout)
+            number = client.count(**bounds, consistency=_consistency(local), timeout=timeout)
             print_json({"count": number}) if as_json else click.echo(number)
             return
-        found = client.range(**where, limit=limit, consistency=_consistency(local), timeout=timeout)
+        entries = client.range(**bounds, limit=limit, consistency=_consistency(local), timeout=timeout)
     if as_json:
-        keys = [_described(each, value=not keys_only) for each in found]
-        print_json({"revision": found.revision, "more": found.more, "keys": keys})
+        keys = [_entry_json(entry, value=not keys_only) for entry in entries]
+        print_json({"revision": entries.revision, "more": entries.more, "keys": keys})
         return
-    head = ["key", *([] if keys_only else ["value"]), "revision", "version"]
-    size = _value_room(found) if sys.stdout.isatty() else VALUE_SHOWN
+    header = ["key", *([] if keys_only else ["value"]), "revision", "version"]
+    width = _value_width(entries) if sys.stdout.isatty() else VALUE_WIDTH
     rows = [
         [
-            readable(each.key),
-            *([] if keys_only else [_shortened(each.value, size)]),
-            str(each.mod_revision),
-            str(each.version),
+            readable(entry.key),
+            *([] if keys_only else [_shortened(entry.value, width)]),
+            str(entry.mod_revision),
+            str(entry.version),
         ]
-        for each in found
+        for entry in entries
     ]
-    click.echo(aligned([head, *rows], left=1 if keys_only else 2))
-    if found.more:
-        click.echo(f"only the first {len(found)} keys are shown; raise --limit to see more")
+    click.echo(aligned([header, *rows], left=1 if keys_only else 2))
+    if entries.more:
+        click.echo(f"only the first {len(entries)} keys are shown; raise --limit to see more")
 
 
-def _value_room(found: list[KeyValue]) -> int:
-    """How many characters of each value fit on a line of this terminal, beside the key and the numbers."""
-    key = max((len(readable(each.key)) for each in found), default=0)
-    room = shutil.get_terminal_size().columns - key - len("  … (1000000 bytes)  revision  version")
-    return max(min(room, VALUE_SHOWN), VALUE_SHOWN_MIN)
+def _value_width(entries: list[KeyValue]) -> int:
+    """Return how many characters of a value fit on a terminal line, next to the key and the numbers."""
+    key_width = max((len(readable(entry.key)) for entry in entries), default=0)
+    room = shutil.get_terminal_size().columns - key_width - len("  … (1000000 bytes)  revision  version")
+    return max(min(room, VALUE_WIDTH), VALUE_WIDTH_MIN)
 
 
-def _shortened(value: bytes, size: int = VALUE_SHOWN) -> str:
+def _shortened(value: bytes, width: int = VALUE_WIDTH) -> str:
     text = readable(value[:200])
-    return text if len(text) <= size and len(value) <= 200 else f"{text[: size - 3]}… ({len(value)} bytes)"
+    return text if len(text) <= width and len(value) <= 200 else f"{text[: width - 3]}… ({len(value)} bytes)"
 
 
 @click.command()
@@ -234,7 +237,7 @@ def watch(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Print each change of KEY until Ctrl-C. Elections and lost connections do not end it.
+    """Print each change of KEY until Ctrl-C. The watch survives elections and lost connections.
 
     Exit codes: 0 ended by --count or Ctrl-C; 1 the cluster no longer has the changes after --revision, or did not
     answer.
@@ -246,7 +249,7 @@ def watch(
     ):
         for number, event in enumerate(events, 1):
             if as_json:
-                click.echo(json.dumps(_change(event), ensure_ascii=False))
+                click.echo(json.dumps(_event_json(event), ensure_ascii=False))
             else:
                 value = f" = {_shortened(event.value)}" if event.kind.name == "PUT" else ""
                 click.echo(f"{event.revision} {event.kind.name.lower()} {readable(event.key)}{value}")
@@ -254,7 +257,7 @@ def watch(
                 break
 
 
-def _change(event: Event) -> dict[str, Any]:
+def _event_json(event: Event) -> dict[str, Any]:
     return document(
         kind=event.kind.name.lower(), key=event.key, value=event.value, revision=event.revision, version=event.version,
         session=event.session,

@@ -1,4 +1,4 @@
-"""``quorate limits``: what a cluster holds at most, shown and changed while it runs."""
+"""``quorate limits``: show and change the limits of a running cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ UNITS: Final = {
 
 
 def parse_limit(text: str) -> tuple[str, int]:
-    """``NAME=VALUE``: digits may be grouped, and a unit may follow.
+    """Parse ``NAME=VALUE``. The digits may be grouped, and a unit may follow.
 
     >>> parse_limit("session_keys=20,000"), parse_limit("value_bytes=4 MiB"), parse_limit("session_ttl_max_ms=2h")
     (('session_keys', 20000), ('value_bytes', 4194304), ('session_ttl_max_ms', 7200000))
@@ -38,14 +38,14 @@ def parse_limit(text: str) -> tuple[str, int]:
     name, equals, value = text.partition("=")
     limit = limit_named(name.strip().replace("-", "_")).name.lower()
     units = UNITS["bytes" if limit.endswith("_bytes") else "ms" if limit.endswith("_ms") else "count"]
-    found = re.fullmatch(r"\s*(\d{1,3}(?:,\d{3})+|[\d_]*\d)\s*([a-z]*)\s*", value, re.IGNORECASE)
-    if not equals or found is None or found[2].lower() not in units:
+    match = re.fullmatch(r"\s*(\d{1,3}(?:,\d{3})+|[\d_]*\d)\s*([a-z]*)\s*", value, re.IGNORECASE)
+    if not equals or match is None or match[2].lower() not in units:
         known = ", ".join(unit for unit in units if unit)
         raise InvalidArgument(f"invalid limit {text!r}: expected {limit}=NUMBER, optionally with a unit ({known})")
-    return limit, int(re.sub("[,_]", "", found[1])) * units[found[2].lower()]
+    return limit, int(re.sub("[,_]", "", match[1])) * units[match[2].lower()]
 
 
-class LimitOption(click.ParamType[Any] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]
+class LimitParam(click.ParamType[Any] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]
     """An argument ``NAME=VALUE``."""
 
     name = "name=value"
@@ -58,29 +58,29 @@ class LimitOption(click.ParamType[Any] if TYPE_CHECKING else click.ParamType):  
 
 
 @click.command()
-@click.argument("values", nargs=-1, type=LimitOption(), metavar="[NAME=VALUE]...")
+@click.argument("values", nargs=-1, type=LimitParam(), metavar="[NAME=VALUE]...")
 @click.option("--clients", is_flag=True, help="Show how much the largest clients use of their limits.")
 @client_options
 def limits(values: tuple[tuple[str, int], ...], clients: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Show the store's limits, or change them in the running cluster.
 
-    A change holds on every node at once. For example:
+    A change takes effect on every node immediately. For example:
 
         quorate limits session_keys=20,000 value_bytes=4MiB
     """
     with connect(url) as client:
         if values:
             client.set_limits(timeout=timeout, **dict(values))
-        found = client.limits(timeout=timeout)
+        current = client.limits(timeout=timeout)
         if clients:
-            _show_clients(_largest_clients(client, timeout), found, as_json=as_json)
+            _show_clients(_largest_clients(client, timeout), current, as_json=as_json)
             return
     if as_json:
-        print_json({"limits": found})
+        print_json({"limits": current})
         return
     out = console()
     rows = table(out, "limit", "value", left=1)
-    for name, value in found.items():
+    for name, value in current.items():
         rows.add_row(name, f"{value:,}")
     out.print(rows)
 
@@ -89,12 +89,12 @@ def _largest_clients(client: Client, timeout: float) -> list[ClientUse]:
     from quorate.client.native import NativeBackend
 
     backend = client._core.backend
-    assert isinstance(backend, NativeBackend)  # limits() has refused the others
+    assert isinstance(backend, NativeBackend)  # client.limits() raises for other backends
     return run(backend.largest_clients(CLIENTS_SHOWN, timeout))
 
 
 def _show_clients(clients: list[ClientUse], limits: dict[str, int], *, as_json: bool) -> None:
-    """Print what each client uses beside what it may use."""
+    """Print each client's usage next to its limits."""
     if as_json:
         fields = [
             document(name=name, sessions=sessions, permits=permits, bytes=size)

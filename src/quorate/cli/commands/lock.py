@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -22,7 +22,7 @@ from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.cli import USAGE_ERRORS, visible
 from quorate.cli.inputs.options import Seconds, combine, url_option
-from quorate.cli.inputs.trailing_command import RunsCommand
+from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.formats import document, print_event, print_json, readable
 from quorate.cli.output.tables import console, table
 from quorate.cli.processes.holding import EX_TEMPFAIL, EX_UNAVAILABLE, Notifier, run_held
@@ -38,15 +38,15 @@ from quorate.recipes.options import lease_of
 __all__ = ["elect", "lock"]
 
 
-RUNS: Final = b".quorate/run/"
-"""The prefix of the keys with the last start of each lock's COMMAND."""
-FOREVER: Final = 999_999_999.0
-LEASE: Final = 10.0
-GRACE_SHARE: Final = 0.2
-"""The default grace, as a share of the lease."""
-GRACE_SHARE_MAX: Final = 0.5
-"""The maximum grace, as a share of the lease. With more, TERM could be sent between two normal renewals."""
-SHOW_SECONDS: Final = 0.5
+LAST_RUN_PREFIX: Final = b".quorate/run/"
+"""The prefix of the keys that record when each lock's COMMAND last started."""
+FOREVER_SECONDS: Final = 999_999_999.0
+LEASE_SECONDS: Final = 10.0
+GRACE_FRACTION: Final = 0.2
+"""The default grace, as a fraction of the lease."""
+GRACE_FRACTION_MAX: Final = 0.5
+"""The maximum grace, as a fraction of the lease. With more, TERM could be sent between two normal renewals."""
+POLL_SECONDS: Final = 0.5
 
 
 class Unavailable(click.ClickException):
@@ -56,12 +56,12 @@ class Unavailable(click.ClickException):
 
 
 class Lost(click.ClickException):
-    """It was had, or nearly."""
+    """The session was lost while waiting for the lock or holding it."""
 
     exit_code = EX_TEMPFAIL
 
 
-hold_options = combine(
+lock_options = combine(
     url_option,
     click.option(
         "-n", "--nb", "--nonblock", "nonblock", is_flag=True, help="Fail immediately if another process holds it."
@@ -75,7 +75,7 @@ hold_options = combine(
         help="Exit code if another process holds it.",
     ),
     click.option(
-        "--lease", type=Seconds(), default=LEASE, show_default=True, metavar="SECONDS",
+        "--lease", type=Seconds(), default=LEASE_SECONDS, show_default=True, metavar="SECONDS",
         help="Maximum time that others wait after this host has failed.",
     ),
     click.option(
@@ -86,57 +86,56 @@ hold_options = combine(
 )  # fmt: skip
 
 
-class Taken:
-    """An acquired lock or leadership: its token, remaining time and release."""
+class Held(NamedTuple):
+    """An acquired lock or leadership."""
 
-    def __init__(self, token: int, remaining: Callable[[], float], release: Callable[[], object]) -> None:
-        self.token = token
-        self.remaining = remaining
-        self.release = release
+    token: int
+    remaining: Callable[[], float]
+    release: Callable[[], object]
 
 
-Take = Callable[[Client, Notifier, float], "Taken | None"]
+Acquire = Callable[[Client, Notifier, float], Held | None]
 
 
 class Reporter:
-    """What happens, for people or for programs; on standard error, because standard output is the command's."""
+    """Reports events as text or JSON. It uses standard error, because standard output belongs to COMMAND."""
 
-    def __init__(self, what: str, *, as_json: bool) -> None:
-        self.what = what
+    def __init__(self, subject: str, *, as_json: bool) -> None:
+        self.subject = subject
         self.as_json = as_json
         self.is_terminal = sys.stderr.isatty()
 
-    def tell(self, event: str, **fields: Any) -> None:
+    def report(self, event: str, **fields: Any) -> None:
         """Report an event. On a terminal, only events that users cannot see otherwise are shown."""
         if self.as_json:
             print_event(event, err=True, **fields)
         elif event == "lost":
-            click.echo(f"quorate: {self.what} was lost: {fields['reason']}", err=True)
+            click.echo(f"quorate: {self.subject} was lost: {fields['reason']}", err=True)
         elif event == "failed":
             click.echo(f"quorate: {fields['command']}: {fields['reason']}", err=True)
         elif event == "stopped":
-            click.echo(f"quorate: stopped; {self.what} stays held for at most {fields['lease']:g} s", err=True)
+            click.echo(f"quorate: stopped; {self.subject} stays held for at most {fields['lease']:g} s", err=True)
         elif event == "waiting" and self.is_terminal:
             holder = f", held by {fields['holder']}" if fields["holder"] else ""
             ahead = f"; {fields['ahead']} more waiting" if fields["ahead"] else ""
-            click.echo(f"waiting for {self.what}{holder}{ahead}", err=True)
+            click.echo(f"waiting for {self.subject}{holder}{ahead}", err=True)
         elif event == "has run" and self.is_terminal:
             host = visible(fields["host"])
-            click.echo(f"quorate: {self.what}: already ran on {host} {fields['seconds_ago']} s ago", err=True)
+            click.echo(f"quorate: {self.subject}: already ran on {host} {fields['seconds_ago']} s ago", err=True)
         elif event == "conflict" and self.is_terminal:
             holder = f"is held by {fields['holder']}" if fields["holder"] else "is not available"
-            click.echo(f"quorate: {self.what} {holder}", err=True)
+            click.echo(f"quorate: {self.subject} {holder}", err=True)
 
 
-class Hold:
-    """One call of either command, with a COMMAND to run."""
+class LockedRun:
+    """One run of ``lock`` or ``elect`` with a COMMAND."""
 
     def __init__(
         self,
-        what: str,
+        subject: str,
         name: str,
         command: tuple[str, ...],
-        take: Take,
+        acquire: Acquire,
         *,
         url: str | None,
         nonblock: bool,
@@ -150,37 +149,37 @@ class Hold:
         self.name = name
         self.once_per = None if once_per is None else seconds(once_per)
         self.command = command
-        self.take = take
+        self.acquire = acquire
         self.url = url
-        self.timeout = 0.0 if nonblock else FOREVER if timeout is None else seconds(timeout)
+        self.timeout = 0.0 if nonblock else FOREVER_SECONDS if timeout is None else seconds(timeout)
         self.conflict_exit_code = conflict_exit_code
         self.lease = lease
         name_of(os.fsencode(name), b"")  # check the name before connecting
         lease_of(lease)
-        self.grace = lease * GRACE_SHARE if grace is None else seconds(grace)
-        if self.grace > lease * GRACE_SHARE_MAX:
+        self.grace = lease * GRACE_FRACTION if grace is None else seconds(grace)
+        if self.grace > lease * GRACE_FRACTION_MAX:
             raise InvalidArgument(
                 f"invalid grace {self.grace:g} s: expected at most half of the lease ({lease:g} s), because the "
                 "command must end before the lease does; choose a longer lease"
             )
-        self.reporter = Reporter(what, as_json=as_json)
-        self.what = what
+        self.reporter = Reporter(subject, as_json=as_json)
+        self.subject = subject
 
     def run(self) -> int:
-        """Run the whole command, and return its exit code."""
+        """Acquire the lock, run COMMAND, release the lock, and return the exit code."""
         with Supervisor() as supervisor, Notifier() as notifier:  # fork the supervisor before any thread starts
             try:
                 # A signal interrupts the wait with an exception, which withdraws the request for the lock.
                 with handling(TERMINATING, exit_on_signal, keep_ignored=True), connect(self.url) as client:
-                    taken = self._wait(client, notifier)
-                    if taken is None:
+                    held = self._wait(client, notifier)
+                    if held is None:
                         return self.conflict_exit_code
-                    if self._has_run(client, taken):
-                        self._release(taken, told=False)
+                    if self._ran_recently(client, held):
+                        self._release(held, is_reported=False)
                         return self.conflict_exit_code
-                    code = self._run_command(supervisor, notifier, taken)
+                    code = self._run_command(supervisor, notifier, held)
                     # The command may have continued for a moment without the lock.
-                    return code if self._release(taken, told=code == EX_TEMPFAIL) else EX_TEMPFAIL
+                    return code if self._release(held, is_reported=code == EX_TEMPFAIL) else EX_TEMPFAIL
             except USAGE_ERRORS:
                 raise
             except Rejected as error:
@@ -190,82 +189,81 @@ class Hold:
             except QuorateError as error:
                 raise Unavailable(visible(str(error))) from error
 
-    def _wait(self, client: Client, notifier: Notifier) -> Taken | None:
+    def _wait(self, client: Client, notifier: Notifier) -> Held | None:
         # Find out whether a node answers before a possibly long wait.
         client.wait_ready(client._core.timeout)
-        begin = time.monotonic()
-        with self._shown(client):
-            taken = self.take(client, notifier, self.timeout)
-        if taken is None:
-            self.reporter.tell("conflict", holder=_first(self._look(client)))
+        started = time.monotonic()
+        with self._showing_holder(client):
+            held = self.acquire(client, notifier, self.timeout)
+        if held is None:
+            self.reporter.report("conflict", holder=_describe_holder(self._claims_or_empty(client)))
         else:
-            self.reporter.tell("held", token=taken.token, waited=round(time.monotonic() - begin, 3))
-        return taken
+            self.reporter.report("held", token=held.token, waited=round(time.monotonic() - started, 3))
+        return held
 
-    def _has_run(self, client: Client, taken: Taken) -> bool:
+    def _ran_recently(self, client: Client, held: Held) -> bool:
         """Return whether COMMAND started less than ``once_per`` seconds ago on any host. If not, store its start."""
         if self.once_per is None:
             return False
-        key, now = RUNS + os.fsencode(self.name), time.time()
+        key, now = LAST_RUN_PREFIX + os.fsencode(self.name), time.time()
         last = client.get(key)
         if last is not None:
-            run: dict[str, Any] = json.loads(last.value)
-            if abs(now - run["time"]) < self.once_per:
-                self.reporter.tell("has run", host=run["host"], seconds_ago=round(now - run["time"]))
+            last_run: dict[str, Any] = json.loads(last.value)
+            if abs(now - last_run["time"]) < self.once_per:
+                self.reporter.report("has run", host=last_run["host"], seconds_ago=round(now - last_run["time"]))
                 return True
-        note = json.dumps({"time": now, "host": socket.gethostname()}).encode()
-        client.put(key, note, if_fence=(os.fsencode(self.name), taken.token))
+        record = json.dumps({"time": now, "host": socket.gethostname()}).encode()
+        client.put(key, record, if_fence=(os.fsencode(self.name), held.token))
         return False
 
-    def _run_command(self, supervisor: Supervisor, notifier: Notifier, taken: Taken) -> int:
-        environment = {"QUORATE_LOCK_NAME": self.name, "QUORATE_LOCK_TOKEN": str(taken.token)}
+    def _run_command(self, supervisor: Supervisor, notifier: Notifier, held: Held) -> int:
+        environment = {"QUORATE_LOCK_NAME": self.name, "QUORATE_LOCK_TOKEN": str(held.token)}
         url = self.url or os.environ.get(VARIABLE)
         if url:
             environment[VARIABLE] = url
         return run_held(
-            supervisor, notifier, self.command, environment=environment, remaining=taken.remaining,
-            lease=self.lease, grace=self.grace, tell=self.reporter.tell,
+            supervisor, notifier, self.command, environment=environment, remaining=held.remaining,
+            lease=self.lease, grace=self.grace, report=self.reporter.report,
         )  # fmt: skip
 
-    def _release(self, taken: Taken, *, told: bool) -> bool:
-        """Release the lock. Return whether it was held until now. ``told``: its loss was already reported."""
+    def _release(self, held: Held, *, is_reported: bool) -> bool:
+        """Release the lock and return whether it was still held. Report a loss unless ``is_reported``."""
         try:
-            taken.release()
+            held.release()
         except SessionLost as error:
-            if not told:
-                self.reporter.tell("lost", reason=str(error))
+            if not is_reported:
+                self.reporter.report("lost", reason=str(error))
             return False
         except QuorateError as error:
             click.echo(
-                f"quorate: cannot release {self.what}, which becomes free when its lease expires: {error}", err=True
+                f"quorate: cannot release {self.subject}, which becomes free when its lease expires: {error}", err=True
             )
         return True
 
     @contextlib.contextmanager
-    def _shown(self, client: Client) -> Iterator[None]:
-        """Show the current holder during a longer wait, and each new one."""
+    def _showing_holder(self, client: Client) -> Iterator[None]:
+        """During a long wait, report the current holder and each new one."""
         if not (self.reporter.is_terminal or self.reporter.as_json) or not self.timeout:
             yield
             return
-        over = threading.Event()
+        done = threading.Event()
 
         def show() -> None:
-            before = None
-            while not over.wait(SHOW_SECONDS):
-                found = self._look(client)
-                now = (_first(found), max(sum(each.waiting for each in found) - 1, 0))
-                if now != before and not over.is_set():
-                    self.reporter.tell("waiting", holder=now[0], ahead=now[1])
-                before = now
+            previous = None
+            while not done.wait(POLL_SECONDS):
+                queue = self._claims_or_empty(client)
+                state = (_describe_holder(queue), max(sum(claim.waiting for claim in queue) - 1, 0))
+                if state != previous and not done.is_set():
+                    self.reporter.report("waiting", holder=state[0], ahead=state[1])
+                previous = state
 
-        shower = threading.Thread(target=show, daemon=True)
-        shower.start()
+        threading.Thread(target=show, daemon=True).start()
         try:
             yield
         finally:
-            over.set()
+            done.set()
 
-    def _look(self, client: Client) -> list[Claim]:
+    def _claims_or_empty(self, client: Client) -> list[Claim]:
         try:
             return _claims(client, self.name)
         except QuorateError:
@@ -273,51 +271,51 @@ class Hold:
 
 
 def _claims(client: Client, name: str) -> list[Claim]:
-    """Who holds and who waits, in the order in which they will be served."""
+    """Return the holders and waiters, in the order in which they are served."""
     core = client._core
     return run(claims(core, name_of(os.fsencode(name), core.prefix), core.timeout))
 
 
-def _first(found: list[Claim]) -> str | None:
-    return f"{_who(found[0])} since {_when(found[0])}" if found and not found[0].waiting else None
+def _describe_holder(queue: list[Claim]) -> str | None:
+    return f"{_owner(queue[0])} since {_since(queue[0])}" if queue and not queue[0].waiting else None
 
 
-def _who(claim: Claim) -> str:
+def _owner(claim: Claim) -> str:
     return visible(claim.label) or f"session {claim.session}"
 
 
-def _when(claim: Claim) -> str:
+def _since(claim: Claim) -> str:
     return f"{claim.since.astimezone():%Y-%m-%d %H:%M:%S}"
 
 
-@click.command(cls=RunsCommand)
+@click.command(cls=TrailingCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@hold_options
+@lock_options
 @click.option(
     "--once-per", type=Seconds(0.0, min_open=True), metavar="SECONDS",
     help="Run COMMAND only if no host started it in the last SECONDS; for crontabs on several hosts.",
 )  # fmt: skip
-@click.option("--force-release", metavar="REASON", help="Release the lock of another holder, who is told the reason.")
+@click.option("--force-release", metavar="REASON", help="Release another holder's lock. The holder is told the reason.")
 def lock(
     name: str, command: tuple[str, ...], force_release: str | None, once_per: float | None, **options: Any
 ) -> None:
-    """Run COMMAND while holding the lock NAME. Without a COMMAND, show who holds it and who waits.
+    """Run COMMAND while holding the lock NAME. Without a COMMAND, list the holder and the waiters.
 
-    COMMAND finds the lock's token in QUORATE_LOCK_TOKEN, its name in QUORATE_LOCK_NAME and the cluster in QUORATE_URL.
-    If the lock is lost, COMMAND gets SIGTERM and then SIGKILL, before anyone else can hold the lock. Signals are passed
-    on to COMMAND. Background processes that it leaves behind are not protected.
+    COMMAND gets the lock's token in QUORATE_LOCK_TOKEN, its name in QUORATE_LOCK_NAME and the cluster in QUORATE_URL.
+    If the lock is lost, COMMAND gets SIGTERM and then SIGKILL before anyone else can acquire it. Signals are forwarded
+    to COMMAND. Background processes that it leaves behind are not protected.
 
-    If cron runs COMMAND on several hosts, add --once-per: otherwise a host may start it after another has finished.
+    If cron runs COMMAND on several hosts, add --once-per. Otherwise one host may start it after another has finished.
 
-    Exit codes: the one of COMMAND; 126 it cannot be executed; 127 it does not exist; 128+N signal N ended it; 1 another
-    process holds the lock, or COMMAND ran recently (--once-per); 2 wrong call; 69 no node answers; 75 the lock was
-    lost, and COMMAND was ended.
+    Exit codes: that of COMMAND; 126 COMMAND cannot be executed; 127 it does not exist; 128+N signal N killed it; 1
+    another process holds the lock, or COMMAND ran recently (--once-per); 2 usage error; 69 no node answers; 75 the lock
+    was lost, and COMMAND was terminated.
     """
 
-    def take(client: Client, notifier: Notifier, timeout: float) -> Taken | None:
-        made = client.lock(os.fsencode(name), lease=options["lease"], timeout=timeout, on_lost=notifier.notify)
-        return Taken(made.token, lambda: made.remaining, made.release) if made.acquire() else None
+    def acquire(client: Client, notifier: Notifier, timeout: float) -> Held | None:
+        handle = client.lock(os.fsencode(name), lease=options["lease"], timeout=timeout, on_lost=notifier.notify)
+        return Held(handle.token, lambda: handle.remaining, handle.release) if handle.acquire() else None
 
     if force_release is not None:
         if command:
@@ -327,65 +325,67 @@ def lock(
         with connect(options["url"]) as client:
             client.lock(os.fsencode(name)).force_release(force_release)
     elif command:
-        hold = Hold(f"the lock '{visible(name)}'", name, command, take, once_per=once_per, **options)
-        raise SystemExit(hold.run())
+        locked_run = LockedRun(f"the lock '{visible(name)}'", name, command, acquire, once_per=once_per, **options)
+        raise SystemExit(locked_run.run())
     else:
-        _show(name, options)
+        _show_claims(name, options)
 
 
-@click.command(cls=RunsCommand)
+@click.command(cls=TrailingCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@hold_options
+@lock_options
 @click.option("--value", metavar="TEXT", help="Value that others can read.  [default: host name and process]")
 def elect(name: str, command: tuple[str, ...], value: str | None, **options: Any) -> None:
-    """Run COMMAND while leading the election NAME. Without a COMMAND, show who leads and who waits.
+    """Run COMMAND while leading the election NAME. Without a COMMAND, list the leader and the candidates.
 
     Use it for a service that must run on exactly one host: start it on every host, with a supervisor that restarts it.
-    Everything else is as for `quorate lock`, including the exit codes.
+    Everything else works as in `quorate lock`, including the exit codes.
     """
-    mine = os.fsencode(f"{socket.gethostname()}:{os.getpid()}" if value is None else value)
+    candidate = os.fsencode(f"{socket.gethostname()}:{os.getpid()}" if value is None else value)
 
-    def take(client: Client, notifier: Notifier, timeout: float) -> Taken | None:
+    def acquire(client: Client, notifier: Notifier, timeout: float) -> Held | None:
         election = client.election(os.fsencode(name), lease=options["lease"], on_lost=notifier.notify)
         try:
-            term = election.campaign(mine, timeout=timeout)
+            term = election.campaign(candidate, timeout=timeout)
         except NotHappened as error:
             if type(error) is NotHappened:  # another process leads
                 return None
             raise
-        return Taken(term.token, lambda: term.remaining, term.resign)
+        return Held(term.token, lambda: term.remaining, term.resign)
 
     if command:
-        raise SystemExit(Hold(f"the leadership of '{visible(name)}'", name, command, take, **options).run())
-    _show(name, options)
+        raise SystemExit(LockedRun(f"the leadership of '{visible(name)}'", name, command, acquire, **options).run())
+    _show_claims(name, options)
 
 
-def _show(name: str, options: dict[str, Any]) -> None:
-    """Who holds it and who waits."""
+def _show_claims(name: str, options: dict[str, Any]) -> None:
+    """Print the holders and waiters."""
     with connect(options["url"]) as client:
-        found = _claims(client, name)
+        queue = _claims(client, name)
     if options["as_json"]:
         print_json(
             {
-                "holders": [_described(each) for each in found if not each.waiting],
-                "waiters": [_described(each) for each in found if each.waiting],
+                "holders": [_claim_json(claim) for claim in queue if not claim.waiting],
+                "waiters": [_claim_json(claim) for claim in queue if claim.waiting],
             }
         )
         return
-    if not found:
+    if not queue:
         click.echo("not held by anyone")
         return
-    columns = ["", "who", "value"] if any(each.value for each in found) else ["", "who"]
+    columns = ["", "who", "value"] if any(claim.value for claim in queue) else ["", "who"]
     out = console()
     rows = table(out, *columns, "token", "since", left=len(columns))
-    for each in found:
-        value = [readable(each.value[:60])] if "value" in columns else []
-        rows.add_row("waits" if each.waiting else "holds", _who(each), *value, str(each.token or ""), _when(each))
+    for claim in queue:
+        value = [readable(claim.value[:60])] if "value" in columns else []
+        rows.add_row(
+            "waits" if claim.waiting else "holds", _owner(claim), *value, str(claim.token or ""), _since(claim)
+        )
     out.print(rows)
 
 
-def _described(claim: Claim) -> dict[str, Any]:
+def _claim_json(claim: Claim) -> dict[str, Any]:
     value = document(value=claim.value) if claim.value else {}
     token = {} if claim.waiting else {"token": claim.token}
     return {"who": claim.label, "session": claim.session, **token, "since": claim.since.timestamp(), **value}

@@ -1,4 +1,4 @@
-"""``quorate members list|add|promote|remove|address``, ``quorate transfer``: who belongs to a cluster, who leads."""
+"""``quorate members`` and ``quorate transfer``: change the membership and the leader of a cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["members", "transfer"]
 
 
 class MembersGroup(click.Group):
-    """Without a command, and with options alone, it lists the members."""
+    """A group that runs ``list`` if no subcommand is given."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names):
@@ -32,25 +32,25 @@ def members() -> None:
 @members.command("list")
 @client_options
 def list_(url: str | None, timeout: float, as_json: bool) -> None:
-    """List the members, with voters and the leader."""
+    """List the members and their roles."""
     with connect(url) as client:
-        found = client.members(timeout=timeout)
+        listed = client.members(timeout=timeout)
     if as_json:
-        print_json({"members": [dataclasses.asdict(each) for each in found]})
+        print_json({"members": [dataclasses.asdict(member) for member in listed]})
         return
     out = console()
     rows = [
         [
-            str(each.id), visible(each.name), visible(each.address),
-            "leader" if each.leader else "voter" if each.voter else "learner",
-            "" if each.lag is None else str(each.lag),
+            str(member.id), visible(member.name), visible(member.address),
+            "leader" if member.leader else "voter" if member.voter else "learner",
+            "" if member.lag is None else str(member.lag),
         ]
-        for each in found
+        for member in listed
     ]  # fmt: skip
     out.print(fitted(out, ["id", "name", "address", "part", "lag"], rows, left=4, spare=("id",)))
-    for each in found:
-        if each.trouble:
-            out.print(visible(f"{each.name}: {each.trouble}"))
+    for member in listed:
+        if member.trouble:
+            out.print(visible(f"{member.name}: {member.trouble}"))
 
 
 promote_option = click.option("--promote", is_flag=True, help="Make it a voter as soon as it has caught up.")
@@ -83,9 +83,9 @@ def add(name: str, address: str, promote: bool, url: str | None, timeout: float,
 @click.argument("address")
 @client_options
 def replace(old: str, new: str, address: str, url: str | None, timeout: float, as_json: bool) -> None:
-    """Replace the member OLD, dead or alive, by the node NEW at ADDRESS, in one step.
+    """Replace the member OLD, whether or not it is running, with the node NEW at ADDRESS.
 
-    Start NEW as for `members add`. It votes when it has caught up.
+    Start NEW as for `members add`. It becomes a voter when it has caught up, in the same step that removes OLD.
     """
     with connect(url) as client:
         client.replace_member(old, new, address, timeout=timeout)
@@ -106,7 +106,7 @@ def promote(name: str, url: str | None, timeout: float, as_json: bool) -> None:
 @click.argument("name")
 @client_options
 def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
-    """Remove a member. Then stop its process; its data directory is of no more use."""
+    """Remove a member. Then stop its process and delete its data directory."""
     with connect(url) as client:
         client.remove_member(name, timeout=timeout)
     report_done(as_json, f"{name} was removed; stop its process, and remove its data directory")
@@ -127,7 +127,7 @@ def address(name: str, address: str, url: str | None, timeout: float, as_json: b
 @click.argument("name", required=False)
 @client_options
 def transfer(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
-    """Make NAME the leader, or the member with the most complete log."""
+    """Transfer the leadership to NAME, or by default to the member with the most complete log."""
     with connect(url) as client:
         leader = client.transfer_leadership(name, timeout=timeout)
     if as_json:

@@ -1,4 +1,4 @@
-"""``quorate recover --force-new-cluster DIR``: a working cluster from one surviving directory."""
+"""``quorate recover --force-new-cluster DIR``: create a working cluster from one surviving data directory."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ __all__ = ["recover"]
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs; implies --yes.")
 def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
-    """Make a new cluster of one member from the only data DIRECTORY that survived.
+    """Create a new single-member cluster from the only data DIRECTORY that survived.
 
-    Use this only if a majority of the members is lost for good. While a majority is up, replace the lost members
-    instead: that loses nothing.
+    Use this only if a majority of the members is permanently lost. While a majority is up, replace the lost members
+    instead, which loses nothing.
 
-    Everything that this member received is kept. What only the lost members had received is gone. The cluster gets a
-    new id, and revisions and lock tokens continue far above the old ones. The old directory is kept under another name.
+    Everything that this member received is kept. Writes that only the lost members received are gone. The cluster gets
+    a new id, and revisions and lock tokens continue far above the old ones. The old directory is kept under another
+    name.
     """
     from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
 
@@ -40,33 +41,35 @@ def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
             abort=True,
         )
 
-    def alone(identity: Identity) -> bytes:
+    def single_member(identity: Identity) -> bytes:
         return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])
 
     base = clock_index()
-    made = recover_directory(directory, configuration=alone, fold=fold, base=base)
-    if made.old_index >= base:
-        warn_of_fixed_gap(made, base)
-    unsure = made.old_index - made.old_commit
+    cluster = recover_directory(directory, configuration=single_member, fold=fold, base=base)
+    if cluster.old_index >= base:
+        warn_of_fixed_gap(cluster, base)
+    uncommitted = cluster.old_index - cluster.old_commit
     if as_json:
         print_json(
             {
                 "directory": str(directory),
-                "kept": made.kept,
-                "cluster": made.identity.cluster.hex(),
-                "node": made.identity.node,
-                "incarnation": f"{made.identity.incarnation:016x}",
-                "term": made.term,
-                "index": made.index,
-                "old_index": made.old_index,
-                "old_commit": made.old_commit,
+                "kept": cluster.kept,
+                "cluster": cluster.identity.cluster.hex(),
+                "node": cluster.identity.node,
+                "incarnation": f"{cluster.identity.incarnation:016x}",
+                "term": cluster.term,
+                "index": cluster.index,
+                "old_index": cluster.old_index,
+                "old_commit": cluster.old_commit,
             }
         )
         return
     out = console()
-    out.print(f"New cluster {made.identity.cluster.hex()}, with node {made.identity.node} as its only member")
-    out.print(f"It contains everything that this node had received, up to entry {made.old_index}.")
-    if unsure > 0:
-        out.print(f"The last {unsure} entries were not known to be committed. They are kept, and are committed now.")
+    out.print(f"New cluster {cluster.identity.cluster.hex()}, with node {cluster.identity.node} as its only member")
+    out.print(f"It contains everything that this node had received, up to entry {cluster.old_index}.")
+    if uncommitted > 0:
+        out.print(
+            f"The last {uncommitted} entries were not known to be committed. They are kept, and are committed now."
+        )
     out.print("Writes that only the lost members had received are lost.")
-    out.print(f"The old directory was renamed to {made.kept}. Start the node, then add new members.")
+    out.print(f"The old directory was renamed to {cluster.kept}. Start the node, then add new members.")

@@ -1,6 +1,6 @@
-"""``quorate secret``: make the secret of a cluster, derive grants for its clients, and show what a file allows.
+"""``quorate secret``: create a cluster secret, derive grants for clients, and show what a file allows.
 
-Works on files alone; nodes store nothing of it. csrc/secret.h describes the lines, csrc/identity.h the identities.
+These commands work only on files. csrc/secret.h describes the file format, and csrc/identity.h the identities.
 """
 
 from __future__ import annotations
@@ -16,66 +16,66 @@ import click
 
 from quorate.cli import visible
 from quorate.cli.inputs.options import json_option
-from quorate.cli.inputs.settings import PathOption, setting
+from quorate.cli.inputs.settings import PathParam, setting
 from quorate.cli.output.formats import print_json
 from quorate.engine._engine import Secret
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["secret"]
 
-IDENTITY_MAX: Final = 512
-"""Bytes of a grant's name and rights, encoded."""
-OWN_NAME: Final = "cluster"
-"""What a client is called that has the secret of the cluster itself."""
+IDENTITY_BYTES_MAX: Final = 512
+"""The maximum size of a grant's encoded name and rights."""
+RESERVED_NAME: Final = "cluster"
+"""The name of a client that uses the cluster secret itself."""
 
 
 @click.group()
 def secret() -> None:
-    """Make the secret of a cluster, and grants for its clients.
+    """Create a cluster secret, and grants for its clients.
 
     Every node gets the same secret. A client gets a grant, which allows what you choose and nothing else.
     """
 
 
-def write_secret(path: Path, line: str, *, add: bool = False, instead: str) -> None:
-    """Write a line that only the owner may read. A file that exists is never overwritten; the error says what to do."""
+def write_secret(path: Path, line: str, *, add: bool = False, advice: str) -> None:
+    """Write a line to a file that only its owner can read. Without ``add``, an existing file is an error."""
     flags = os.O_WRONLY | os.O_CREAT | (os.O_APPEND if add else os.O_EXCL)
     try:
         with os.fdopen(os.open(path, flags, 0o600), "w", encoding="ascii") as file:
             file.write(line + "\n")
     except FileExistsError:
-        raise ConfigError(f"{path} already exists, and secrets are never overwritten; {instead}") from None
+        raise ConfigError(f"{path} already exists, and secrets are never overwritten; {advice}") from None
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 
 
 @secret.command()
-@click.argument("file", type=PathOption())
+@click.argument("file", type=PathParam())
 @click.option(
     "--add", is_flag=True, help="Add a second secret to FILE, as the first step of replacing the current one."
 )
 def new(file: Path, add: bool) -> None:
     """Write a new secret for a cluster to FILE.
 
-    Copy the file to every node. Whoever has it controls the cluster.
+    Copy the file to every node. Anyone who has it controls the cluster.
     """
     if add and not Secret(file).is_cluster:
         raise ConfigError(f"{file} contains a grant; --add works only on the secret of a cluster")
-    instead = "choose another name, or replace the secret of a running cluster, which begins with --add"
+    advice = "choose another name, or replace the secret of a running cluster, which begins with --add"
     line_end = "\n" if add and not file.read_bytes().endswith(b"\n") else ""
-    write_secret(file, f"{line_end}quorate1 cluster {secrets.token_hex(32)}", add=add, instead=instead)
+    write_secret(file, f"{line_end}quorate1 cluster {secrets.token_hex(32)}", add=add, advice=advice)
     click.echo(f"{'added a secret to' if add else 'wrote'} {file}: {Secret(file).lines[-1][0]}")
 
 
 def identity_of(key_id: str, name: str, read: tuple[str, ...], write: tuple[str, ...], *, operator: bool) -> str:
-    """The identity of a grant. Raises InvalidArgument that says what to change.
+    """Return the identity of a grant, or raise InvalidArgument that says what to change.
 
     >>> identity_of("0123abcd", "billing", (), ("billing/", "a b"), operator=False)
     'quorate1 0123abcd client billing w=billing/ w=a%20b'
     """
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name) or name == OWN_NAME:
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name) or name == RESERVED_NAME:
         raise InvalidArgument(
-            f"invalid name {name!r}: expected 1 to 64 letters, digits, '.', '_' or '-', and not {OWN_NAME!r}"
+            f"invalid name {name!r}: expected 1 to 64 letters, digits, '.', '_' or '-', and not {RESERVED_NAME!r}"
         )
     if operator and (read or write):
         raise InvalidArgument("--operator allows everything; omit --read and --write")
@@ -83,28 +83,32 @@ def identity_of(key_id: str, name: str, read: tuple[str, ...], write: tuple[str,
         raise InvalidArgument("this grant would allow nothing; add --read PREFIX, --write PREFIX or --operator")
     rights = ["o"] if operator else []
     rights += [
-        f"{right}={quote(os.fsencode(prefix))}" for right, given in (("r", read), ("w", write)) for prefix in given
+        f"{right}={quote(os.fsencode(prefix))}"
+        for right, prefixes in (("r", read), ("w", write))
+        for prefix in prefixes
     ]
-    made = " ".join(["quorate1", key_id, "client", name, *rights])
-    if len(made) > IDENTITY_MAX or len(rights) > 64:
-        raise InvalidArgument(f"too many rights: {len(made)} bytes, at most {IDENTITY_MAX} fit; use a common prefix")
-    return made
+    identity = " ".join(["quorate1", key_id, "client", name, *rights])
+    if len(identity) > IDENTITY_BYTES_MAX or len(rights) > 64:
+        raise InvalidArgument(
+            f"too many rights: {len(identity)} bytes, at most {IDENTITY_BYTES_MAX} fit; use a common prefix"
+        )
+    return identity
 
 
 @secret.command()
 @click.argument("name")
-@setting("--secret", type=PathOption(), metavar="FILE", required=True, help="The secret of the cluster.")
+@setting("--secret", type=PathParam(), metavar="FILE", required=True, help="File with the cluster secret.")
 @click.option("--read", multiple=True, metavar="PREFIX", help="Allow reading keys with this prefix. Can be repeated.")
 @click.option(
     "--write",
     multiple=True,
     metavar="PREFIX",
-    help="Allow reading, writing and locking below this prefix. Can be repeated.",
+    help="Allow reading, writing and locking under this prefix. Can be repeated.",
 )
 @click.option("--operator", is_flag=True, help="Allow everything except joining the cluster as a node.")
-@click.option("-o", "--output", type=PathOption(), required=True, metavar="OUT", help="Write the grant to this file.")
+@click.option("-o", "--output", type=PathParam(), required=True, metavar="OUT", help="Write the grant to this file.")
 def grant(name: str, secret: Path, read: tuple[str, ...], write: tuple[str, ...], operator: bool, output: Path) -> None:
-    """Make a grant for a client called NAME. For example:
+    """Create a grant for the client NAME. For example:
 
         quorate secret grant billing --secret cluster.key --write billing/ -o billing.key
 
@@ -120,38 +124,38 @@ def grant(name: str, secret: Path, read: tuple[str, ...], write: tuple[str, ...]
         )
     identity = identity_of(cluster.lines[0][0], name, read, write, operator=operator)
     key = cluster.derive(identity.encode()).hex()
-    write_secret(output, f"{identity} {key}", instead="choose another name, or remove it")
-    click.echo(f"wrote {output}: {rights_in_words(identity)}")
+    write_secret(output, f"{identity} {key}", advice="choose another name, or remove it")
+    click.echo(f"wrote {output}: {describe_rights(identity)}")
 
 
-def rights_in_words(identity: str | None) -> str:
-    """What a line of a file allows."""
+def describe_rights(identity: str | None) -> str:
+    """Describe what one line of a secret file allows."""
     if identity is None:
         return "secret of a cluster: allows everything, also joining it as a node"
     _, _, _, name, *rights = identity.split(" ")
-    words = [
+    phrases = [
         "everything" if right == "o" else f"{'read' if right[0] == 'r' else 'write'} {unquote(right[2:])!r}"
         for right in rights
     ]
-    return visible(f"grant for {name}: {', '.join(words)}")
+    return visible(f"grant for {name}: {', '.join(phrases)}")
 
 
 @secret.command()
-@click.argument("file", type=PathOption())
+@click.argument("file", type=PathParam())
 @json_option
 def show(file: Path, as_json: bool) -> None:
     """Show what FILE allows, without the key itself.
 
     Files of one cluster have the same id. The first line is the one in use.
     """
-    shown = Secret(file)
+    loaded = Secret(file)
     if as_json:
-        print_json([{"id": id, "identity": identity} for id, identity in shown.lines])
+        print_json([{"id": id, "identity": identity} for id, identity in loaded.lines])
         return
-    for id, identity in shown.lines:
-        click.echo(f"{id}  {rights_in_words(identity)}")
-    for name in shown.refused:
-        if shown.is_cluster:
+    for id, identity in loaded.lines:
+        click.echo(f"{id}  {describe_rights(identity)}")
+    for name in loaded.refused:
+        if loaded.is_cluster:
             click.echo(visible(f"revoked: grants of {name}"))
         else:
             click.echo(visible(f"not revoked: {name}; move `refuse {name}` to the cluster's secret on each node"))

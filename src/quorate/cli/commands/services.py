@@ -1,12 +1,11 @@
-"""``quorate services``: list and watch services, and register programs that are not written in Python.
-
-``run`` starts a COMMAND by a supervisor (``_supervisor``) and registers it while it runs. Knows the public client.
-"""
+"""``quorate services``: list and watch services, and register programs that are not written in Python."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import math
 import os
 import re
 import tempfile
@@ -20,7 +19,7 @@ from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.cli import USAGE_ERRORS, visible
 from quorate.cli.inputs.options import Seconds, client_options, combine
-from quorate.cli.inputs.trailing_command import RunsCommand
+from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.formats import print_event, print_json, readable
 from quorate.cli.output.tables import aligned
 from quorate.cli.processes.holding import EX_UNAVAILABLE, Notifier, run_held
@@ -34,15 +33,14 @@ from quorate.services import Check, HTTPCheck, Instance, TCPCheck
 __all__ = ["services"]
 
 
-GRACE: Final = 10.0
-"""Seconds that a COMMAND has to end if this process is killed."""
-LOOK: Final = 10.0
-FOREVER: Final = float("inf")
+GRACE_SECONDS: Final = 10.0
+"""The time between SIGTERM and SIGKILL when the supervisor terminates COMMAND."""
+POLL_SECONDS: Final = 10.0
 
 
 @click.group()
 def services() -> None:
-    """Register programs under the name of a service, and find them."""
+    """Register programs as instances of a service, and discover them."""
 
 
 @services.command("list")
@@ -54,24 +52,24 @@ def list_(name: str | None, url: str | None, timeout: float, as_json: bool) -> N
     Exit codes: 0 listed; 1 no instance of NAME is available, or the cluster did not answer.
     """
     with connect(url) as client:
-        found = client.services.discover(name, include_unavailable=True, timeout=timeout)
+        instances = client.services.discover(name, include_unavailable=True, timeout=timeout)
     if as_json:
-        print_json({"instances": [_described(each) for each in found]})
-    elif found:
+        print_json({"instances": [_instance_json(instance) for instance in instances]})
+    elif instances:
         rows = [
             [
-                readable(each.service.encode()),
-                str(each),
-                each.status,
-                visible(",".join(each.tags)),
-                visible(each.reason),
+                readable(instance.service.encode()),
+                str(instance),
+                instance.status,
+                visible(",".join(instance.tags)),
+                visible(instance.reason),
             ]
-            for each in found
+            for instance in instances
         ]
         click.echo(aligned([["service", "address", "status", "tags", "reason"], *rows], left=5))
     else:
         click.echo("no instances registered")
-    if name is not None and not any(each.status == "passing" for each in found):
+    if name is not None and not any(instance.status == "passing" for instance in instances):
         raise SystemExit(1)
 
 
@@ -84,7 +82,7 @@ def list_(name: str | None, url: str | None, timeout: float, as_json: bool) -> N
 @client_options
 def watch(name: str | None, prometheus: Path | None, url: str | None, timeout: float, as_json: bool) -> None:
     """Print the instances of all services, or of the service NAME, and then each change until Ctrl-C."""
-    before: dict[tuple[str, str], Instance] = {}
+    previous: dict[tuple[str, str], Instance] = {}
     with (
         contextlib.suppress(KeyboardInterrupt),
         connect(url) as client,
@@ -93,25 +91,25 @@ def watch(name: str | None, prometheus: Path | None, url: str | None, timeout: f
         for instances in states:
             if prometheus is not None:
                 _write_targets(prometheus, instances)
-            now = {(each.service, str(each)): each for each in instances}
-            for place, instance in before.items():
-                if place not in now:
-                    _tell(instance, "gone", as_json)
-            for place, instance in now.items():
-                if before.get(place) != instance:
-                    _tell(instance, instance.status, as_json)
-            before = now
+            current = {(instance.service, str(instance)): instance for instance in instances}
+            for identity, instance in previous.items():
+                if identity not in current:
+                    _print_change(instance, "gone", as_json)
+            for identity, instance in current.items():
+                if previous.get(identity) != instance:
+                    _print_change(instance, instance.status, as_json)
+            previous = current
 
 
-def _tell(instance: Instance, status: str, as_json: bool) -> None:
+def _print_change(instance: Instance, status: str, as_json: bool) -> None:
     if as_json:
-        click.echo(json.dumps({**_described(instance), "status": status}, ensure_ascii=False))
+        click.echo(json.dumps({**_instance_json(instance), "status": status}, ensure_ascii=False))
     else:
         reason = f" ({instance.reason})" if instance.reason and status != "gone" else ""
         click.echo(visible(f"{instance.service} {instance} {status}{reason}"))
 
 
-def _described(instance: Instance) -> dict[str, Any]:
+def _instance_json(instance: Instance) -> dict[str, Any]:
     return {
         "service": instance.service, "address": instance.address, "port": instance.port, "tags": list(instance.tags),
         "metadata": dict(instance.metadata), "weight": instance.weight, "status": instance.status,
@@ -119,36 +117,36 @@ def _described(instance: Instance) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def targets(instances: Iterable[Instance]) -> list[dict[str, Any]]:
-    """The instances as Prometheus reads them from a file.
+def prometheus_targets(instances: Iterable[Instance]) -> list[dict[str, Any]]:
+    """Return the instances in the format of Prometheus's file-based discovery.
 
-    >>> targets([Instance("api", "10.0.0.5", 8000, ("v2",), {"zone-id": "a"})])
+    >>> prometheus_targets([Instance("api", "10.0.0.5", 8000, ("v2",), {"zone-id": "a"})])
     [{'targets': ['10.0.0.5:8000'], 'labels': {'service': 'api', '__meta_quorate_tags': ',v2,',
     '__meta_quorate_status': 'passing', '__meta_quorate_metadata_zone_id': 'a'}}]
     """
     return [
         {
-            "targets": [str(each)],
+            "targets": [str(instance)],
             "labels": {
-                "service": each.service,
-                "__meta_quorate_tags": f",{','.join(each.tags)}," if each.tags else "",
-                "__meta_quorate_status": each.status,
+                "service": instance.service,
+                "__meta_quorate_tags": f",{','.join(instance.tags)}," if instance.tags else "",
+                "__meta_quorate_status": instance.status,
                 **{
                     f"__meta_quorate_metadata_{re.sub('[^a-zA-Z0-9_]', '_', key)}": value
-                    for key, value in each.metadata.items()
+                    for key, value in instance.metadata.items()
                 },
             },
         }
-        for each in instances
+        for instance in instances
     ]
 
 
 def _write_targets(path: Path, instances: Iterable[Instance]) -> None:
-    """Replace the file as a whole, so that Prometheus never reads a part of it."""
+    """Replace the file atomically, so that Prometheus never reads a partial one."""
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            json.dump(targets(instances), file, ensure_ascii=False, indent=2)
+            json.dump(prometheus_targets(instances), file, ensure_ascii=False, indent=2)
         os.chmod(name, 0o644)
         os.replace(name, path)
     except BaseException:
@@ -164,11 +162,11 @@ registration_options = combine(
     click.option("--no-check", is_flag=True, help="Do not check; the instance always counts as available."),
     click.option(
         "--interval", type=Seconds(0.0, min_open=True), default=5.0, show_default=True, metavar="SECONDS",
-        help="Time between two checks.",
+        help="Time between health checks.",
     ),
     click.option(
         "--drain", type=Seconds(0.0), default=1.0, show_default=True, metavar="SECONDS",
-        help="Time between announcing the end and ending, so that clients can switch to other instances.",
+        help="Time between announcing the shutdown and stopping, so that clients can switch to other instances.",
     ),
     client_options,
 )  # fmt: skip
@@ -181,17 +179,17 @@ registration_options = combine(
 def register(name: str, address: str, url: str | None, drain: float, as_json: bool, **options: Any) -> None:
     """Register the program at HOST:PORT as an instance of the service NAME, until SIGTERM or Ctrl-C.
 
-    The address is checked from this machine: others find the instance while the port accepts connections.
+    The address is checked from this machine: clients discover the instance while the port accepts connections.
     """
-    place = _place(address)
-    with Signals() as signals, connect(url) as client, _registered(client, name, place, options) as registration:
+    endpoint = _parse_endpoint(address)
+    with Signals() as signals, connect(url) as client, _register(client, name, endpoint, options) as registration:
         click.echo(visible(f"registered {registration.instance} as {name}"))
-        while not signals.wait(LOOK):
+        while not signals.wait(POLL_SECONDS):
             pass
         registration.drain(drain)
 
 
-@services.command(cls=RunsCommand)
+@services.command(cls=TrailingCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 @click.option("--address", required=True, metavar="HOST:PORT", help="Address of COMMAND, as other hosts reach it.")
@@ -199,23 +197,24 @@ def register(name: str, address: str, url: str | None, drain: float, as_json: bo
 def run(
     name: str, command: tuple[str, ...], address: str, url: str | None, drain: float, as_json: bool, **options: Any
 ) -> None:
-    """Run COMMAND, and register it as an instance of the service NAME while it runs and accepts connections.
+    """Run COMMAND, and register it as an instance of the service NAME while it accepts connections.
 
-    Signals are passed on to COMMAND. One that ends it is held back for --drain seconds, in which others learn to choose
+    Signals are forwarded to COMMAND. A terminating signal is delayed by --drain seconds, so that clients can switch to
     other instances.
 
-    Exit codes: the one of COMMAND; 126 it cannot be executed; 127 it does not exist; 128+N signal N ended it; 2 wrong
-    call; 69 no node answers.
+    Exit codes: that of COMMAND; 126 COMMAND cannot be executed; 127 it does not exist; 128+N signal N killed it; 2
+    usage error; 69 no node answers.
     """
-    place = _place(address)
-    supervisor = _DrainingSupervisor()  # it is forked, so nothing may have begun a thread
+    endpoint = _parse_endpoint(address)
+    supervisor = _DrainingSupervisor()  # it forks, so create it before any thread starts
     with supervisor, Notifier() as notifier:
         try:
-            with connect(url) as client, _registered(client, name, place, options) as registration:
+            with connect(url) as client, _register(client, name, endpoint, options) as registration:
                 supervisor.drain = lambda: registration.drain(drain)
                 code = run_held(
                     supervisor, notifier, command, environment={VARIABLE: url} if url else {},
-                    remaining=lambda: FOREVER, lease=LOOK, grace=GRACE, tell=_Reporter(as_json).tell,
+                    remaining=lambda: math.inf, lease=POLL_SECONDS, grace=GRACE_SECONDS,
+                    report=functools.partial(_report_command_event, as_json),
                 )  # fmt: skip
         except USAGE_ERRORS:
             raise
@@ -227,41 +226,36 @@ def run(
 
 @final
 class _DrainingSupervisor(Supervisor):
-    """Lets others choose other instances before COMMAND hears that it should end."""
+    """Drains the instance before it forwards a terminating signal to COMMAND."""
 
     drain: Callable[[], None] | None = None
 
     def forward(self, number: int) -> None:
-        """Pass a signal on."""
+        """Forward a signal to COMMAND."""
         if number in TERMINATING and self.drain is not None:
             drain, self.drain = self.drain, None
-            with contextlib.suppress(QuorateError):  # nobody can be told now
+            with contextlib.suppress(QuorateError):  # the cluster is unreachable
                 drain()
         super().forward(number)
 
 
-class _Reporter:
-    """What happens to COMMAND, on standard error: only what people would not know otherwise."""
-
-    def __init__(self, as_json: bool) -> None:
-        self._as_json = as_json
-
-    def tell(self, event: str, **fields: Any) -> None:
-        if self._as_json:
-            print_event(event, err=True, **fields)
-        elif event == "failed":
-            click.echo(f"quorate: {visible(fields['command'])}: {fields['reason']}", err=True)
+def _report_command_event(as_json: bool, event: str, **fields: Any) -> None:
+    """Report what happens to COMMAND on standard error. As text, only a failure to run it is reported."""
+    if as_json:
+        print_event(event, err=True, **fields)
+    elif event == "failed":
+        click.echo(f"quorate: {visible(fields['command'])}: {fields['reason']}", err=True)
 
 
-def _place(address: str) -> tuple[str, int]:
-    found = parse_address(address)
-    if found.path is not None:
+def _parse_endpoint(address: str) -> tuple[str, int]:
+    parsed = parse_address(address)
+    if parsed.path is not None:
         raise ConfigError(f"invalid address {address!r}: expected host:port, which other hosts can reach")
-    return found.host, found.port
+    return parsed.host, parsed.port
 
 
-def _registered(client: Client, name: str, place: tuple[str, int], options: dict[str, Any]) -> Any:
-    """Register an instance as the options say."""
+def _register(client: Client, name: str, endpoint: tuple[str, int], options: dict[str, Any]) -> Any:
+    """Register an instance with these options."""
     metadata = {}
     for pair in options["metadata"]:
         key, equals, value = pair.partition("=")
@@ -276,6 +270,6 @@ def _registered(client: Client, name: str, place: tuple[str, int], options: dict
     elif not options["no_check"]:
         check = TCPCheck(interval=options["interval"])
     return client.services.register(
-        name, *place, tags=options["tags"], metadata=metadata, weight=options["weight"], check=check,
+        name, *endpoint, tags=options["tags"], metadata=metadata, weight=options["weight"], check=check,
         timeout=options["timeout"],
     )  # fmt: skip

@@ -50,7 +50,7 @@ class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  
     "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Number of voters at the start."
 )
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Simulated minutes of faults in each run.")
-@click.option("--seconds", type=click.FloatRange(0, min_open=True), help="The same in seconds.  [default: 30]")
+@click.option("--seconds", type=click.FloatRange(0, min_open=True), help="Like --minutes, in seconds.  [default: 30]")
 @click.option(
     "--profile",
     type=click.Choice(PROFILES, case_sensitive=False),
@@ -83,9 +83,9 @@ def sim(
     transcript: bool,
     as_json: bool,
 ) -> None:
-    """Run simulated clusters, one for each seed: faults and load, then healing, then the checks.
+    """Simulate one cluster per seed: apply faults and load, heal the cluster, then check the results.
 
-    The same seed, nodes, time and profile give the same run on any machine. Exit code 1 means that a seed failed.
+    The same seed, nodes, time and profile produce the same run on any machine. Exit code 1 means that a seed failed.
     """
     if minutes is not None and seconds is not None:
         raise click.UsageError("use either --minutes or --seconds, not both")
@@ -104,9 +104,9 @@ def sim(
     )
     failed, totals = _collect(outcomes, total, fail_fast=fail_fast, transcript=transcript, as_json=as_json)
     if as_json:
-        click.echo(json.dumps({**totals, "failures": [_failure(outcome, transcript) for outcome in failed]}))
+        click.echo(json.dumps({**totals, "failures": [_failure_json(outcome, transcript) for outcome in failed]}))
     else:
-        _table(totals, len(failed))
+        _print_summary(totals, len(failed))
     ctx.exit(1 if failed else 0)
 
 
@@ -157,12 +157,12 @@ def _print_failure(outcome: Outcome, transcript: bool) -> None:
         click.echo(outcome.transcript)
 
 
-def _failure(outcome: Outcome, transcript: bool) -> dict[str, Any]:
+def _failure_json(outcome: Outcome, transcript: bool) -> dict[str, Any]:
     fields = {name: getattr(outcome, name) for name in ("seed", "rule", "detail", "at_seconds", "command")}
     return {**fields, "transcript": outcome.transcript} if transcript else fields
 
 
-def _table(totals: dict[str, Any], failed: int) -> None:
+def _print_summary(totals: dict[str, Any], failed: int) -> None:
     from rich.table import Table
 
     from quorate.cli.output.tables import console
@@ -170,12 +170,12 @@ def _table(totals: dict[str, Any], failed: int) -> None:
     table = Table(title="simulation", show_header=False)
     table.add_column(style="bold")
     table.add_column(justify="right")
-    simulated, real = totals.get("simulated_seconds", 0), totals.get("cpu_seconds", 0)
+    simulated, cpu_seconds = totals.get("simulated_seconds", 0), totals.get("cpu_seconds", 0)
     rows = {
         "seeds": totals.get("seeds", 0),
         "failed": failed,
         "simulated": f"{simulated / 3600:.2f} h",
-        "simulated seconds per core-second": f"{simulated / real:.0f}" if real else "–",
+        "simulated seconds per core-second": f"{simulated / cpu_seconds:.0f}" if cpu_seconds else "–",
     }
     rows |= {
         name.replace("_", " "): f"{int(totals.get(name, 0)):,}"

@@ -1,4 +1,4 @@
-"""``quorate snapshot save|restore``: backup, and a new cluster from an old one's data."""
+"""``quorate snapshot save`` and ``restore``: back up a cluster, and create a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColu
 
 from quorate.cli.data.backup import save_running
 from quorate.cli.inputs.options import Seconds, json_option, url_option
-from quorate.cli.inputs.settings import PathOption
+from quorate.cli.inputs.settings import PathParam
 from quorate.cli.inputs.text import words
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
@@ -25,9 +25,9 @@ from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
 
 __all__ = ["snapshot"]
 
-TIME_BEHIND_SECONDS: Final = 86_400
+TIME_AGE_SECONDS_MAX: Final = 86_400
 """An older --time was probably copied from an earlier restore."""
-TIME_AHEAD_SECONDS: Final = 300
+CLOCK_SKEW_SECONDS_MAX: Final = 300
 """The clocks of two members may differ by this much."""
 
 
@@ -55,8 +55,8 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
       quorate snapshot save --url quorate://10.0.0.1:7400 backup
       quorate snapshot save /var/lib/quorate backup
 
-    The backup of a running cluster has every write that was acknowledged before the command began. It needs the rights
-    of an operator. The backup of a directory has every entry that its node knew to be committed.
+    The backup of a running cluster has every write that was acknowledged before the command started. It needs operator
+    rights. The backup of a directory has every entry that its node knew to be committed.
     """
     from quorate.cli.data.offline import fold
 
@@ -100,7 +100,7 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
 
 @snapshot.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.argument("directory", type=PathOption(file_okay=False))
+@click.argument("directory", type=PathParam(file_okay=False))
 @click.option("--name", default="", help="Name of the node that the directory is for.")
 @click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")
 @click.option(
@@ -129,7 +129,7 @@ def restore(
     cluster: str | None,
     as_json: bool,
 ) -> None:
-    """Make the data DIRECTORY of a new cluster's node from a snapshot FILE.
+    """Restore a snapshot FILE into the data DIRECTORY of a new cluster's node.
 
     \b
       quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c --time SECONDS
@@ -139,56 +139,58 @@ def restore(
     """
     from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
 
-    node, voters = numbered(name, node, words(members or ""))
+    node, voters = assign_ids(name, node, words(members or ""))
     try:
-        which = bytes.fromhex(cluster) if cluster else None
+        cluster_id = bytes.fromhex(cluster) if cluster else None
     except ValueError:
         raise click.UsageError(
             f"invalid --cluster {cluster!r}: expected the 32 hexadecimal digits that the first restore printed"
         ) from None
     configuration = first_configuration(voters.values())
-    base = _base(seconds, is_alone=len(voters) == 1)
-    if which is None and seconds is not None and file.is_file():
-        which = _cluster_id(file, base, configuration)
-    made = restore_snapshot(
+    base = _base_index(seconds, is_alone=len(voters) == 1)
+    if cluster_id is None and seconds is not None and file.is_file():
+        cluster_id = _cluster_id(file, base, configuration)
+    restored = restore_snapshot(
         file,
         directory,
         node=node,
         name=name,
-        cluster=which,
+        cluster=cluster_id,
         configuration=configuration,
         fold=fold,
         base=base,
     )
-    warn_of_fixed_gap(made, base)
+    warn_of_fixed_gap(restored, base)
     if as_json:
         print_json(
             {
                 "directory": str(directory),
-                "cluster": made.identity.cluster.hex(),
+                "cluster": restored.identity.cluster.hex(),
                 "node": node,
-                "term": made.term,
-                "index": made.index,
-                "from_index": made.old_index,
+                "term": restored.term,
+                "index": restored.index,
+                "from_index": restored.old_index,
             }
         )
         return
     out = console()
-    out.print(f"restored everything up to entry {made.old_index}; the new cluster continues after entry {made.index}")
-    out.print(f"cluster:  {made.identity.cluster.hex()}")
-    others = [each for each, id in voters.items() if id != node]
+    out.print(
+        f"restored everything up to entry {restored.old_index}; the new cluster continues after entry {restored.index}"
+    )
+    out.print(f"cluster:  {restored.identity.cluster.hex()}")
+    others = [member for member, id in voters.items() if id != node]
     if others:
         options = [] if seconds is None else [f"--time {seconds}".removesuffix(".0")]
         if cluster or seconds is None:
-            options.append(f"--cluster {made.identity.cluster.hex()}")
+            options.append(f"--cluster {restored.identity.cluster.hex()}")
         out.print(f"Restore {', '.join(others)} from the same file with {' '.join(options)}, then start all of them.")
 
 
-def _base(seconds: float | None, *, is_alone: bool) -> int:
-    """Return the index after which the new cluster continues, or 0 if its members have no time in common."""
+def _base_index(seconds: float | None, *, is_alone: bool) -> int:
+    """Return the index after which the new cluster continues, or 0 if its members were given no common time."""
     if seconds is None:
         return clock_index() if is_alone else 0
-    if not -TIME_BEHIND_SECONDS <= seconds - time.time() <= TIME_AHEAD_SECONDS:
+    if not -TIME_AGE_SECONDS_MAX <= seconds - time.time() <= CLOCK_SKEW_SECONDS_MAX:
         raise click.UsageError(
             f"invalid --time {seconds:.0f}: expected a time of the last 24 hours, and this machine's clock shows "
             f"{time.time():.0f}; run `date +%s` once for each restore, and pass that number to all members"
@@ -203,18 +205,18 @@ def _cluster_id(file: Path, base: int, configuration: bytes) -> bytes:
     return hashlib.blake2b(shared.encode() + configuration, digest_size=16).digest()
 
 
-def numbered(name: str, node: int | None, members: list[str]) -> tuple[int, dict[str, int]]:
-    """(id of this node, id of each member). Names have the ids that `quorate serve --members` gives them."""
+def assign_ids(name: str, node: int | None, members: list[str]) -> tuple[int, dict[str, int]]:
+    """Return this node's id and the id of each member. Names get the same ids as with `quorate serve --members`."""
     if not name and node is None:
         raise click.UsageError("no node given; set --name to the name of the node that will use the directory")
     if not members:
         return node or 1, {name or str(node): node or 1}
-    if all(each.isdecimal() for each in members) and name not in members:
-        voters = {each: int(each) for each in members}
+    if all(member.isdecimal() for member in members) and name not in members:
+        voters = {member: int(member) for member in members}
         if node is None:
             raise click.UsageError(f"--members contains ids, so set --node to this node's id, or use names: {name},…")
     else:
-        voters = {each: id for id, each in enumerate(sorted(set(members)), 1)}
+        voters = {member: id for id, member in enumerate(sorted(set(members)), 1)}
         node = voters.get(name) if node is None else node
     if node is None or node not in voters.values() or (name in voters and voters[name] != node):
         raise click.UsageError(f"--members must contain this node, {name or node}")

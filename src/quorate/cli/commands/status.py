@@ -1,6 +1,6 @@
-"""``quorate status``: every member of a cluster in one table, as JSON, or as Prometheus text.
+"""``quorate status``: the status of every member, as a table, as JSON, or as Prometheus metrics.
 
-Asks each member by itself, so that the ones that do not answer are seen too. What the figures mean is below.
+Each member is queried directly, so members that do not answer are listed too.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from quorate.node.metrics import metrics_text
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["look", "status"]
+__all__ = ["query_members", "status"]
 
-ASKED_AT_ONCE: Final = 16
+CONCURRENT_QUERIES: Final = 16
 SILENT_SECONDS: Final = 5.0
 
 
@@ -37,34 +37,34 @@ SILENT_SECONDS: Final = 5.0
 @click.option("--prometheus", is_flag=True, help="Print metrics for Prometheus.")
 @client_options
 def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> None:
-    """Show every member of the cluster: role, term, progress, disk latency.
+    """Show the role, term, progress and disk latency of every member.
 
-    Exit codes: 0 all members work and one leads; 1 there is no leader, or a member does not answer, has lost its data,
-    has a full disk or is cut off from the leader.
+    Exit codes: 0 all members are healthy and one leads; 1 there is no leader, or a member does not answer, has lost its
+    data, has a full disk or is cut off from the leader.
     """
     if is_service_url(url):
         _show_service(url, timeout, prometheus=prometheus, as_json=as_json)
         return
-    found = look(url, timeout)
-    if not any("term" in each for each in found):
-        raise NoQuorum(f"no member shows its status: {_reasons(found)}")
+    members = query_members(url, timeout)
+    if not any("term" in member for member in members):
+        raise NoQuorum(f"no member shows its status: {_summarize_errors(members)}")
     if prometheus:
-        click.echo(metrics_text([each for each in found if "term" in each]), nl=False)
+        click.echo(metrics_text([member for member in members if "term" in member]), nl=False)
     elif as_json:
-        print_json({"members": found})
+        print_json({"members": members})
     else:
-        _show(found)
-    led = any(each.get("role") == "leader" for each in found)
-    raise SystemExit(0 if led and all(map(_works, found)) and not _cut_off(found) else 1)
+        _show(members)
+    has_leader = any(member.get("role") == "leader" for member in members)
+    raise SystemExit(0 if has_leader and all(map(_is_healthy, members)) and not _cut_off(members) else 1)
 
 
-def _works(member: dict[str, Any]) -> bool:
-    """Whether a member answers, has its data and can write."""
+def _is_healthy(member: dict[str, Any]) -> bool:
+    """Return whether a member answers, has its data and can write."""
     return "term" in member and not member.get("trouble") and not member["disk"].get("full")
 
 
 def _cut_off(members: list[dict[str, Any]]) -> list[str]:
-    """Return the names of members that seem to work, but that the leader has not heard from for long."""
+    """Return the names of members that seem healthy, but that the leader has not heard from for a while."""
     silent = {
         name
         for member in members
@@ -73,106 +73,106 @@ def _cut_off(members: list[dict[str, Any]]) -> list[str]:
     }
     return [
         member["name"]
-        for member in filter(_works, members)
+        for member in filter(_is_healthy, members)
         if member["name"] in silent and not member["leader"] and member["uptime"] > SILENT_SECONDS
     ]
 
 
-def _reasons(found: list[dict[str, Any]]) -> str:
-    """Why no member answered: each reason once, with all addresses that have it.
+def _summarize_errors(members: list[dict[str, Any]]) -> str:
+    """Explain why no member answered. Each reason appears once, with all addresses that share it.
 
-    >>> _reasons([{"address": each, "error": f"no node reachable: {each} (refused)"} for each in ("a:1", "b:1")])
+    >>> _summarize_errors([{"address": at, "error": f"no node reachable: {at} (refused)"} for at in ("a:1", "b:1")])
     'no node reachable: a:1, b:1 (refused)'
     """
     addresses: dict[tuple[str, ...], list[str]] = {}
-    for each in found:
-        addresses.setdefault(tuple(each["error"].split(each["address"])), []).append(each["address"])
-    return "; ".join(", ".join(same).join(reason) for reason, same in addresses.items())
+    for member in members:
+        addresses.setdefault(tuple(member["error"].split(member["address"])), []).append(member["address"])
+    return "; ".join(", ".join(group).join(reason) for reason, group in addresses.items())
 
 
 def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json: bool) -> None:
-    """What a client knows of ZooKeeper, Consul or etcd."""
+    """Show the status of ZooKeeper, Consul or etcd."""
     with connect(url) as client:
         service = client.capabilities.service
         if prometheus:
             raise Unsupported(f"{service} has its own metrics for Prometheus")
         client.wait_ready(timeout)
-        found = client.status(timeout=timeout)
+        service_status = client.status(timeout=timeout)
     if as_json:
-        print_json(found)
+        print_json(service_status)
     else:
-        click.echo(visible(f"{service} {found['version']} at {', '.join(found['servers'])}"))
+        click.echo(visible(f"{service} {service_status['version']} at {', '.join(service_status['servers'])}"))
 
 
-def look(url: str | None, timeout: float) -> list[dict[str, Any]]:
-    """What each member says of itself, by address; ``error`` of one that did not answer.
+def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
+    """Return the status of each member, or an ``error`` for a member that does not answer.
 
-    The members are those of the URL, and those that they know of.
+    The query starts with the addresses in the URL, and continues with the members that those nodes know.
     """
     target = parse_url(url)
     secret = secret_of(target.secret)
-    waiting = list(target.addresses)
+    pending = list(target.addresses)
     names: dict[int, str] = {}
-    owners: dict[str, int] = {}
+    ids: dict[str, int] = {}
     troubles: dict[int, str] = {}
-    found: dict[str, dict[str, Any]] = {}
-    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
-        while waiting:
-            for address, (one, members) in zip(
-                waiting, pool.map(lambda address: _ask(address, timeout, secret), waiting), strict=True
+    by_address: dict[str, dict[str, Any]] = {}
+    with ThreadPoolExecutor(CONCURRENT_QUERIES) as pool:
+        while pending:
+            for address, (status, members) in zip(
+                pending, pool.map(lambda address: _query(address, timeout, secret), pending), strict=True
             ):
-                found[address] = one
+                by_address[address] = status
                 names |= {member.id: member.name for member in members if member.name}
                 troubles |= {member.id: member.trouble for member in members if member.trouble}
-                if "term" in one:
-                    names[one["id"]] = one["name"]
-                owners |= {member.address: member.id for member in members if member.address}
-                found |= {each: {} for each in owners if each not in found}
-            waiting = [address for address, one in found.items() if not one]
+                if "term" in status:
+                    names[status["id"]] = status["name"]
+                ids |= {member.address: member.id for member in members if member.address}
+                by_address |= {address: {} for address in ids if address not in by_address}
+            pending = [address for address, status in by_address.items() if not status]
     by_node: dict[Any, dict[str, Any]] = {}
-    for address, one in found.items():
-        one["address"] = address
-        by_node.setdefault(one.get("id", address), one)  # a member may be reached at several addresses
+    for address, status in by_address.items():
+        status["address"] = address
+        by_node.setdefault(status.get("id", address), status)  # a member may be reached at several addresses
     for id, trouble in troubles.items():
         if id in by_node:
             by_node[id]["trouble"] = trouble
-    for address, id in owners.items():
+    for address, id in ids.items():
         if id in by_node:  # it answered at another address, such as a mapped port
             by_node.pop(address, None)
-    return [_as_people_say(one, names) for one in by_node.values()]
+    return [_normalize(status, names) for status in by_node.values()]
 
 
-def _ask(address: str, timeout: float, secret: Secret | None) -> tuple[dict[str, Any], tuple[Member, ...]]:
+def _query(address: str, timeout: float, secret: Secret | None) -> tuple[dict[str, Any], tuple[Member, ...]]:
     try:
         with NativeClient([address], follow=False, label="quorate status", secret=secret) as node:
-            _, answer = node.ask(Kind.STATUS, b"", timeout).wait()
+            _, reply = node.ask(Kind.STATUS, b"", timeout).wait()
             _, members = node.ask(Kind.MEMBERS, OWN_VIEW, timeout).wait()
-            return decode_status(answer or b""), Membership.decode(members or b"").members
+            return decode_status(reply or b""), Membership.decode(members or b"").members
     except QuorateError as error:
         return {"error": str(error)}, ()
 
 
-def _as_people_say(seen: dict[str, Any], names: dict[int, str]) -> dict[str, Any]:
-    """Names in place of numbers, seconds in place of milliseconds: the shape of a node's own ``status()``."""
-    if "term" not in seen:
-        return seen
-    made = dict(seen)
-    made["leader"] = names.get(seen["leader"], str(seen["leader"])) if seen["leader"] else None
-    made["uptime"] = made.pop("uptime_ms", 0) / 1000
-    made["sessions"] = seen.get("store", {}).get("sessions", 0)
-    made["followers"] = {
+def _normalize(raw: dict[str, Any], names: dict[int, str]) -> dict[str, Any]:
+    """Convert a raw status to the format of ``Node.status()``: names instead of ids, and seconds instead of ms."""
+    if "term" not in raw:
+        return raw
+    status = dict(raw)
+    status["leader"] = names.get(raw["leader"], str(raw["leader"])) if raw["leader"] else None
+    status["uptime"] = status.pop("uptime_ms", 0) / 1000
+    status["sessions"] = raw.get("store", {}).get("sessions", 0)
+    status["followers"] = {
         names.get(int(id), id): {
-            "match": each["match"],
-            "lag": max(seen["last_index"] - each["match"], 0),
-            "silent": each["silent_ms"] / 1000 if "silent_ms" in each else None,
-            "learner": bool(each["learner"]),
+            "match": follower["match"],
+            "lag": max(raw["last_index"] - follower["match"], 0),
+            "silent": follower["silent_ms"] / 1000 if "silent_ms" in follower else None,
+            "learner": bool(follower["learner"]),
         }
-        for id, each in seen.get("followers", {}).items()
+        for id, follower in raw.get("followers", {}).items()
     }
-    return made
+    return status
 
 
-def _show(found: list[dict[str, Any]]) -> None:
+def _show(members: list[dict[str, Any]]) -> None:
     out = console()
     columns = [
         "node",
@@ -187,37 +187,39 @@ def _show(found: list[dict[str, Any]]) -> None:
         "MiB",
         "up",
     ]
-    newest = max(each.get("commit", 0) for each in found)
+    highest_commit = max(member.get("commit", 0) for member in members)
     rows = []
-    for each in found:
-        if "term" not in each:
-            rows.append(["?", visible(each["address"]), "no answer", *[""] * (len(columns) - 3)])
+    for member in members:
+        if "term" not in member:
+            rows.append(["?", visible(member["address"]), "no answer", *[""] * (len(columns) - 3)])
             continue
-        memory = each.get("memory", {}).get("resident", 0) / (1 << 20)
+        memory = member.get("memory", {}).get("resident", 0) / (1 << 20)
+        lag = max(highest_commit - member["applied"], 0)
         rows.append([
-            visible(str(each.get("name", each["id"]))), visible(each["address"]), each["role"].replace("_", " "),
-            str(each["term"]), str(each["commit"]), str(each["applied"]), str(max(newest - each["applied"], 0)),
-            f"{each['disk'].get('sync_p99_us', 0) / 1000:.2f}", str(each["sessions"]), f"{memory:.0f}",
-            _age(each["uptime"]),
+            visible(str(member.get("name", member["id"]))), visible(member["address"]),
+            member["role"].replace("_", " "), str(member["term"]), str(member["commit"]), str(member["applied"]),
+            str(lag), f"{member['disk'].get('sync_p99_us', 0) / 1000:.2f}", str(member["sessions"]), f"{memory:.0f}",
+            _age(member["uptime"]),
         ])  # fmt: skip
     out.print(fitted(out, columns, rows, left=3, spare=("commit", "MiB", "sessions", "term")))
-    for each in found:
-        if "error" in each:
-            out.print(visible(f"{each['address']}: {each['error']}"))
-        elif each.get("durability") == "memory":
-            out.print(f"{visible(each['name'])}: stores nothing on disk (durability=memory)")
-        if each.get("trouble"):
-            out.print(visible(f"{each['name']}: {each['trouble']}"))
-        if each.get("disk", {}).get("full"):
-            out.print(f"{visible(each['name'])}: no disk space")
-    if not any(each.get("role") == "leader" for each in found):
+    for member in members:
+        if "error" in member:
+            out.print(visible(f"{member['address']}: {member['error']}"))
+        elif member.get("durability") == "memory":
+            out.print(f"{visible(member['name'])}: stores nothing on disk (durability=memory)")
+        if member.get("trouble"):
+            out.print(visible(f"{member['name']}: {member['trouble']}"))
+        if member.get("disk", {}).get("full"):
+            out.print(f"{visible(member['name'])}: no disk space")
+    if not any(member.get("role") == "leader" for member in members):
         out.print("no leader; a majority of the members must run and reach each other")
-    for name in _cut_off(found):
+    for name in _cut_off(members):
         out.print(f"{visible(name)}: cut off from the leader; check the network and the addresses of the members")
 
 
 def _age(seconds: float) -> str:
-    """
+    """Format a duration.
+
     >>> _age(59.9), _age(3600), _age(200_000)
     ('59 s', '60 min', '55 h')
     """

@@ -1,4 +1,4 @@
-"""``quorate torture``: break a real cluster while clients use it, and judge what they saw.
+"""``quorate torture``: inject faults into a real cluster while clients use it, and check their history.
 
 This file has the options and the output. The rest is in :mod:`quorate.testing.torture`, imported only when it runs.
 """
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["torture"]
 
 PROBLEMS_SHOWN = 10
-DETAIL_SHOWN = 1500
+DETAIL_LENGTH_MAX = 1500
 
 
 @click.command()
@@ -40,8 +40,8 @@ DETAIL_SHOWN = 1500
 @click.option("--seed", type=click.IntRange(0), help="Seed of the schedule.  [default: random, and printed]")
 @click.option(
     "--faults", default="all", show_default=True, metavar="LIST",
-    help="all, none, or kinds and groups (processes, network, disks, clocks, members), separated by commas. list "
-         "describes them.",
+    help="all, none, or kinds and groups (processes, network, disks, clocks, members), separated by commas. Pass "
+         "list to describe them.",
 )  # fmt: skip
 @click.option(
     "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
@@ -73,12 +73,12 @@ def torture(
     stale_reads: bool,
     as_json: bool,
 ) -> None:
-    """Start a real cluster, break it, and judge what its clients saw.
+    """Start a real cluster, inject faults, and check what its clients saw.
 
-    Each node is a process of its own on this machine. The schedule of faults follows from the seed, but the timing of
-    the machine does not, so a second run is similar and not identical. --check judges a saved history again.
+    Each node is a separate process on this machine. The seed determines the schedule of faults but not the timing of
+    the machine, so a second run is similar but not identical. --check checks a saved history again.
 
-    Exit codes: 0 nothing is wrong; 1 the history shows an error; 2 an option cannot be used.
+    Exit codes: 0 all checks passed; 1 the history shows an error; 2 an option is invalid.
     """
     from quorate.testing.torture import checks, record, runner, schedule, timeline
     from quorate.testing.torture.workloads import WORKLOADS
@@ -117,7 +117,7 @@ def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
     from quorate.testing.torture.runner import run
 
     host.private_mounts()
-    # Let SIGTERM end the run as Ctrl-C does, with all its processes.
+    # Like Ctrl-C, SIGTERM must stop all processes of the run.
     signal.signal(signal.SIGTERM, exit_on_signal)
     err = console(stderr=True)
     if as_json or not err.is_terminal:
@@ -178,7 +178,7 @@ def _show(report: Report, history: Path | None) -> None:
     for kind, reason in sorted(report.instead.items()):
         out.print(Text.assemble(("otherwise: ", "yellow"), visible(f"{kind.replace('_', ' ')}: {reason}")))
     for problem in report.problems[:PROBLEMS_SHOWN]:
-        out.print(Text.assemble(("broken: ", "red"), f"{problem.rule}: {problem.detail[:DETAIL_SHOWN]}"))
+        out.print(Text.assemble(("broken: ", "red"), f"{problem.rule}: {problem.detail[:DETAIL_LENGTH_MAX]}"))
     if len(report.problems) > PROBLEMS_SHOWN:
         out.print(f"… and {len(report.problems) - PROBLEMS_SHOWN} more")
     converged = {True: "equal data on all nodes", False: "data differs between nodes", None: "nodes not compared"}[

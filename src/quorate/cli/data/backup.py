@@ -1,6 +1,6 @@
-"""The backup of a running cluster: choose a member, read its snapshot piece by piece, and write a snapshot file.
+"""Backs up a running cluster: chooses a member, reads its snapshot in chunks, and writes a snapshot file.
 
-The file has the format of an offline backup. `node/backups.pxi` is the other side.
+The file has the format of an offline backup. `node/backups.pxi` is the server side.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ from quorate.storage.snapshots import Snapshots
 __all__ = ["save_running"]
 
 Progress: TypeAlias = Callable[[int, int], object]
-"""Called with the bytes that were received, and an estimate of all."""
+"""Called with the bytes received and the estimated total."""
 
 LABEL: Final = "quorate snapshot save"
 WORK_SECONDS: Final = 0.01
 PAUSE_SECONDS: Final = 0.01
 """A backup pauses half of the time, which leaves the node and the network to other clients."""
-HEAD: Final = struct.Struct("<13xQQ")
+HEADER: Final = struct.Struct("<13xQQ")
 """Index and term at the start of the content (store/snapshot.pxi)."""
-ROW_BYTES_IN_MEMORY_ONLY: Final = 15
-"""A key counts so many bytes more for the size of the store than it takes in a snapshot."""
+KEY_OVERHEAD_BYTES: Final = 15
+"""The store counts this many more bytes for each key than a snapshot needs."""
 
 
 def save_running(target: Target, file: Path, *, timeout: float, progress: Progress) -> SnapshotMeta:
     """Write one revision of the store to a new file. It has every write that was acknowledged before this call.
 
-    ``timeout`` is for each request. If a member fails, the backup begins again on the next one.
+    ``timeout`` applies to each request. If a member fails, the backup starts over on the next one.
     """
     _check_new(file)
     secret = secret_of(target.secret)
@@ -65,7 +65,7 @@ def save_running(target: Target, file: Path, *, timeout: float, progress: Progre
             tempfile.TemporaryDirectory(prefix=f".{file.name[:50]}.", suffix=".part", dir=file.parent) as folder,
         ):
             try:
-                meta, written = _write(_pieces(node, revision, timeout, progress), folder, cluster)
+                meta, written = _write(_chunks(node, revision, timeout, progress), folder, cluster)
             except AccessDenied:
                 raise
             except (NotHappened, Indeterminate, Unsupported) as error:
@@ -97,22 +97,22 @@ def _sources(target: Target, secret: Secret | None, timeout: float) -> tuple[byt
         return client.cluster, revision, list(dict.fromkeys([*known, *client.addresses]))
 
 
-def _pieces(node: NativeClient, revision: int, timeout: float, progress: Progress) -> Iterator[bytes]:
-    """Yield the content of a snapshot of one node."""
+def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progress) -> Iterator[bytes]:
+    """Yield the content of one node's snapshot."""
     store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"").get("store", {})
-    estimate = store.get("bytes", 0) - ROW_BYTES_IN_MEMORY_ONLY * store.get("keys", 0)
+    estimate = store.get("bytes", 0) - KEY_OVERHEAD_BYTES * store.get("keys", 0)
     offset = 0
     resumed_at = time.monotonic()
-    while piece := _piece(node, offset, revision, timeout):
-        yield piece
-        offset += len(piece)
+    while chunk := _chunk(node, offset, revision, timeout):
+        yield chunk
+        offset += len(chunk)
         progress(offset, max(offset, estimate))
         if time.monotonic() - resumed_at >= WORK_SECONDS:
             time.sleep(PAUSE_SECONDS)
             resumed_at = time.monotonic()
 
 
-def _piece(node: NativeClient, offset: int, revision: int, timeout: float) -> bytes:
+def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> bytes:
     try:
         return node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()[1] or b""
     except InvalidArgument:
@@ -125,28 +125,28 @@ def _piece(node: NativeClient, offset: int, revision: int, timeout: float) -> by
         raise ConnectionLost("the connection was interrupted during the backup; try again") from None
 
 
-def _write(pieces: Iterator[bytes], folder: str, cluster: bytes | None) -> tuple[SnapshotMeta, str]:
-    """Write a snapshot file into an empty folder, make it durable and read it back. Return its path too."""
-    first = next(pieces, b"")
-    if len(first) < HEAD.size:
+def _write(chunks: Iterator[bytes], folder: str, cluster: bytes | None) -> tuple[SnapshotMeta, str]:
+    """Write a snapshot file into an empty folder, make it durable and read it back. Return its metadata and path."""
+    first = next(chunks, b"")
+    if len(first) < HEADER.size:
         raise ConnectionLost("invalid answer from the node: the snapshot has no head")
-    index, term = HEAD.unpack_from(first)
+    index, term = HEADER.unpack_from(first)
     with DataDirectory(folder, cluster=cluster, node=1) as directory:
-        # A restore names the members anew, so the file needs no configuration.
+        # A restore sets the members, so the file needs no configuration.
         writer = Snapshots(directory).create(term=term, index=index, configuration=b"", configuration_index=0)
         with closing(writer):
             writer.write(first)
-            for piece in pieces:
-                writer.write(piece)
+            for chunk in chunks:
+                writer.write(chunk)
             return writer.meta, str(writer.finish())
 
 
 def _publish(written: str, file: Path) -> None:
-    """Give the verified file its final name, unless another one has taken it meanwhile."""
+    """Give the verified file its final name, unless another file has taken that name in the meantime."""
     os.chmod(written, 0o600)
     try:
         os.link(written, file)
-    except OSError:  # the name is taken, or the file system has no links
+    except OSError:  # the name is taken, or the file system has no hard links
         _check_new(file)
         os.rename(written, file)
     sync_directory(str(file.parent))

@@ -1,6 +1,6 @@
-"""The directory of `quorate up`, with a file for the number of nodes and their ports.
+"""The directory of `quorate up`, with a manifest that records the port of each node.
 
-This file handles files and ports, but no processes. All errors are ConfigError with advice.
+Every error is a ConfigError that says what to do.
 """
 
 from __future__ import annotations
@@ -11,10 +11,9 @@ import fcntl
 import json
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final
 
 from quorate.errors import ConfigError
@@ -23,17 +22,16 @@ from quorate.version import __version__
 __all__ = ["DEFAULT_DIRECTORY", "NODE_NAMES", "ClusterDirectory", "NodeLayout", "running_url"]
 
 DEFAULT_DIRECTORY: Final = "quorate-data"
-"""The default directory."""
 NODE_NAMES: Final = "abcdefghi"
 FORMAT: Final = 1
-"""The format of the file. Another format belongs to another version of Quorate."""
+"""The format of the manifest. A directory with another format is refused."""
 MANIFEST: Final = "quorate-up.json"
 HOST: Final = "127.0.0.1"
 
 
 @dataclass(frozen=True)
 class NodeLayout:
-    """The directory and address of a node."""
+    """The name, address and files of a node."""
 
     name: str
     address: str
@@ -44,8 +42,8 @@ class NodeLayout:
 class ClusterDirectory:
     """The locked directory with its reserved ports. A context manager.
 
-    ``port`` is that of the first node, and the others follow. 0 lets the system choose, and None uses those of the
-    file. A socket that is bound and does not listen reserves each port. The node can still bind it.
+    ``port`` is the first node's port, and the other nodes use the next ones. 0 lets the system choose, and None uses
+    the manifest. Each port is reserved by a socket that is bound but not listening, so the node can still bind it.
     """
 
     def __init__(self, path: Path, *, nodes: int | None, port: int | None) -> None:
@@ -53,15 +51,15 @@ class ClusterDirectory:
         self._lock = -1
         self._sockets: list[socket.socket] = []
         try:
-            with _explained(path):
+            with _explaining_write_errors(path):
                 self.is_new = self._open()
             ports = self._ports(nodes, port)
             self.nodes: Final = [
-                NodeLayout(name, f"{HOST}:{each}", path / name, path / f"{name}.log")
-                for name, each in zip(NODE_NAMES, ports, strict=False)
+                NodeLayout(name, f"{HOST}:{number}", path / name, path / f"{name}.log")
+                for name, number in zip(NODE_NAMES, ports, strict=False)
             ]
             if self.is_new:
-                with _explained(path):
+                with _explaining_write_errors(path):
                     self._write({"format": FORMAT, "version": __version__, "ports": ports})
         except BaseException:
             self.close()
@@ -73,7 +71,7 @@ class ClusterDirectory:
             raise ConfigError(f"{self.path} is a file; choose another --dir")
         self.path.mkdir(parents=True, exist_ok=True)
         is_new = not (self.path / MANIFEST).exists()
-        others = {each.name for each in self.path.iterdir()} - {"LOCK"}
+        others = {entry.name for entry in self.path.iterdir()} - {"LOCK"}
         if is_new and others:
             raise ConfigError(
                 f"{self.path} is not empty and was not created by quorate up (it contains {min(others)!r}); choose "
@@ -109,37 +107,37 @@ class ClusterDirectory:
                 f"the cluster in {self.path} uses the ports {', '.join(map(str, ports))}; omit --port, or choose "
                 "another --dir for a new cluster"
             )
-        return [self._reserve(each) for each in ports]
+        return [self._reserve(number) for number in ports]
 
     def _read(self) -> list[int]:
         path = self.path / MANIFEST
         try:
-            note = json.loads(path.read_bytes())
-            made, version = int(note["format"]), str(note["version"])
-            ports = [int(each) for each in note["ports"]] if made == FORMAT else []
+            manifest = json.loads(path.read_bytes())
+            file_format, version = int(manifest["format"]), str(manifest["version"])
+            ports = [int(port) for port in manifest["ports"]] if file_format == FORMAT else []
         except (ValueError, KeyError, TypeError):
             raise ConfigError(
                 f"{path} is damaged; choose another --dir, or remove {self.path} if its data is not needed"
             ) from None
-        if made != FORMAT:
-            age = "an older" if made < FORMAT else "a newer"
+        if file_format != FORMAT:
+            age = "an older" if file_format < FORMAT else "a newer"
             raise ConfigError(
                 f"{self.path} was created by {age} version of Quorate ({version}; this is {__version__}); use that "
                 "version, or choose another --dir for a new cluster"
             )
         return ports
 
-    def _write(self, note: dict[str, Any]) -> None:
+    def _write(self, manifest: dict[str, Any]) -> None:
         new = self.path / f"{MANIFEST}.new"
-        new.write_text(json.dumps(note) + "\n", encoding="utf-8")
+        new.write_text(json.dumps(manifest) + "\n", encoding="utf-8")
         new.replace(self.path / MANIFEST)
 
     def _reserve(self, port: int) -> int:
-        made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        self._sockets.append(made)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        self._sockets.append(reservation)
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            made.bind((HOST, port))
+            reservation.bind((HOST, port))
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise ConfigError(
@@ -147,18 +145,17 @@ class ClusterDirectory:
                     "another --port and --dir"
                 ) from None
             raise ConfigError(f"cannot use port {port}: {error.strerror}; choose another --port") from None
-        found: int = made.getsockname()[1]
-        return found
+        return int(reservation.getsockname()[1])
 
     @property
     def url(self) -> str:
         """The URL for clients."""
-        return _url(each.address for each in self.nodes)
+        return _url(node.address for node in self.nodes)
 
     @property
     def short_url(self) -> str:
         """The URL with only two nodes, so that it fits on a line. Clients find the other nodes."""
-        return _url(each.address for each in self.nodes[:2])
+        return _url(node.address for node in self.nodes[:2])
 
     @property
     def mebibytes(self) -> float:
@@ -166,14 +163,14 @@ class ClusterDirectory:
         blocks = 0
         for folder, _, files in os.walk(self.path):
             for name in files:
-                with contextlib.suppress(OSError):  # removed in between
+                with contextlib.suppress(OSError):  # removed in the meantime
                     blocks += os.lstat(os.path.join(folder, name)).st_blocks
         return blocks * 512 / (1 << 20)
 
     def close(self) -> None:
         """Release the ports and the lock."""
-        for each in self._sockets:
-            each.close()
+        for reservation in self._sockets:
+            reservation.close()
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -181,9 +178,7 @@ class ClusterDirectory:
     def __enter__(self) -> ClusterDirectory:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
 
@@ -198,15 +193,15 @@ def running_url(path: Path = Path(DEFAULT_DIRECTORY)) -> str | None:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                note = json.loads((path / MANIFEST).read_bytes())
-                return _url(f"{HOST}:{int(port)}" for port in note["ports"])
+                manifest = json.loads((path / MANIFEST).read_bytes())
+                return _url(f"{HOST}:{int(port)}" for port in manifest["ports"])
     except (OSError, ValueError, KeyError, TypeError):
         pass  # there is no usable cluster, and the caller explains how to choose one
     return None
 
 
 @contextlib.contextmanager
-def _explained(path: Path) -> Any:
+def _explaining_write_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -1,10 +1,11 @@
-"""Store and Raft functions of the offline commands: ``snapshot save``, ``snapshot restore`` and ``recover``.
+"""Store and Raft helpers for the offline commands: ``snapshot save``, ``snapshot restore`` and ``recover``.
 
-They are imported only when such a command runs.
+This module is imported only when such a command runs.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator
 
 import click
@@ -18,28 +19,19 @@ __all__ = ["first_configuration", "fold", "warn_of_fixed_gap"]
 
 
 def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
-    """Return the content of the store after applying the entries, at the new index."""
+    """Apply the entries to a snapshot's content, and yield the resulting content at the new index."""
     first = next(content, None)
-    if first is None:
-        store = Store()
-    else:
-
-        def all_of_it() -> Iterator[bytes]:
-            yield first
-            yield from content
-
-        store = Store.restore(all_of_it())
-    for at, term, kind, data in entries:
-        # The new cluster does not use configurations of the old one.
+    store = Store() if first is None else Store.restore(itertools.chain([first], content))
+    for entry_index, term, kind, data in entries:
         if kind == COMMAND:
-            store.apply(at, term, data)
-        else:
-            store.skip(at, term)
+            store.apply(entry_index, term, data)
+        else:  # the new cluster does not use the configurations of the old one
+            store.skip(entry_index, term)
     if index > store.applied_index:
         store.rebase(index)
     snapshot = store.snapshot()
-    while part := snapshot.read():
-        yield part
+    while chunk := snapshot.read():
+        yield chunk
 
 
 def first_configuration(
@@ -54,7 +46,7 @@ def first_configuration(
 
 
 def warn_of_fixed_gap(cluster: NewCluster, base: int) -> None:
-    """Warn if a new cluster does not continue at ``base``, the index of the clock (0: none was given)."""
+    """Warn if a new cluster does not continue at ``base``, the index derived from the clock (0 if there is none)."""
     if cluster.index == base:
         return
     if base:

@@ -35,8 +35,8 @@ class Seconds(click.FloatRange):
     UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and (found := re.fullmatch(r"\s*(\d*\.?\d+)\s*([a-z]+)\s*", value.lower())):
-            number, unit = found.groups()
+        if isinstance(value, str) and (match := re.fullmatch(r"\s*(\d*\.?\d+)\s*([a-z]+)\s*", value.lower())):
+            number, unit = match.groups()
             if unit not in self.UNITS:
                 self.fail(
                     f"{value!r} has the unknown unit {unit!r}; write seconds, or one of {', '.join(self.UNITS)}",

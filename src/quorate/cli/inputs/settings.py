@@ -1,6 +1,6 @@
-"""Parses the settings of a node: `a=host:port,b=…`, `name=value`, and a TOML file.
+"""Parses the settings of a node: ``a=host:port,b=…``, ``name=value``, and a TOML file.
 
-click chooses the source: a flag, then its environment variable, then the file (as click's default map), then the
+click applies the precedence: a flag, then its environment variable, then the file (as the default map), then the
 default.
 """
 
@@ -23,12 +23,13 @@ from quorate.config import RaftConfig
 from quorate.errors import ConfigError
 from quorate.mapping.text import decoded
 
-__all__ = ["MembersOption", "PathOption", "RaftOption", "misspelt", "read_file", "setting"]
+__all__ = ["MembersParam", "PathParam", "RaftParam", "misspelled_variables", "read_file", "setting"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-ALIKE: Final = 0.85
+SIMILARITY_MIN: Final = 0.85
 """The minimum similarity of a misspelled variable. Kubernetes sets unrelated ones such as QUORATE_PORT."""
+TYPE_NAMES: Final = {str: "text", bool: "true or false", dict: "a table", int: "an integer", float: "a number"}
 
 if TYPE_CHECKING:
     MembersType = click.ParamType[dict[str, str]]
@@ -38,7 +39,7 @@ else:
 
 
 class Setting(click.Option):
-    """An option whose environment variable may have quotation marks, as with Docker's env files."""
+    """An option whose environment variable may be quoted, as in Docker's env files."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         value = super().resolve_envvar_value(ctx)
@@ -49,23 +50,23 @@ class Setting(click.Option):
         return words(value) if self.multiple and value else super().value_from_envvar(ctx)
 
 
-def setting(flag: str, **more: Any) -> Callable[[F], F]:
-    """Return an option of the node. For example, ``--data-dir`` also reads the variable QUORATE_DATA_DIR."""
-    return click.option(flag, cls=Setting, envvar=f"QUORATE_{flag.strip('-').upper().replace('-', '_')}", **more)
+def setting(flag: str, **attributes: Any) -> Callable[[F], F]:
+    """Return an option that also reads an environment variable: QUORATE_DATA_DIR for ``--data-dir``."""
+    return click.option(flag, cls=Setting, envvar=f"QUORATE_{flag.strip('-').upper().replace('-', '_')}", **attributes)
 
 
-class PathOption(click.Path):
-    """A path with ``~`` and ``$HOME`` expanded, because no shell does that in files and environment variables."""
+class PathParam(click.Path):
+    """A path in which ``~`` and ``$HOME`` are expanded, because no shell does that for files and variables."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(path_type=Path, **settings)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and re.match("~|.*[$]", value) and not os.path.lexists(value):
-            full = os.path.expanduser(os.path.expandvars(value))
-            if re.match(r"~|.*[$][{\w]", full):
+            expanded = os.path.expanduser(os.path.expandvars(value))
+            if re.match(r"~|.*[$][{\w]", expanded):
                 self.fail(f"cannot expand {value!r}: unknown user or variable; write the whole path", param, ctx)
-            value = full
+            value = expanded
         if isinstance(value, str) and not value.strip():
             self.fail(
                 f"the path is empty; {'write . for the current directory' if self.dir_okay else 'name a file'}",
@@ -75,8 +76,8 @@ class PathOption(click.Path):
         return super().convert(value, param, ctx)
 
 
-class MembersOption(MembersType):
-    """``a=host:port,b=host:port``, or a table of the same."""
+class MembersParam(MembersType):
+    """``a=host:port,b=host:port``, or the same as a TOML table."""
 
     name = "members"
 
@@ -92,19 +93,19 @@ class MembersOption(MembersType):
                         f"invalid member {part!r}: expected NAME=HOST:PORT, with commas between members", param, ctx
                     )
                 pairs.append((name, address))
-        found: dict[str, str] = {}
+        members: dict[str, str] = {}
         for name, address in pairs:
-            if name in found:
+            if name in members:
                 self.fail(f"member {name} is given twice", param, ctx)
             if not isinstance(address, str):
                 self.fail(f"invalid address {address!r} of {name}: expected text like 'host:port'", param, ctx)
-            found[name] = address
-        if not found:
+            members[name] = address
+        if not members:
             self.fail("no members given; expected NAME=HOST:PORT", param, ctx)
-        return found
+        return members
 
 
-class RaftOption(RaftType):
+class RaftParam(RaftType):
     """``heartbeat_ms=100``: a field of RaftConfig."""
 
     name = "name=value"
@@ -123,57 +124,53 @@ class RaftOption(RaftType):
                 return name, {"true": True, "false": False}[text.lower()]
             return name, kind(text)
         except (ValueError, KeyError):
-            wanted = {bool: "true or false", int: "an integer", float: "a number"}[kind]
-            return self.fail(f"invalid value {text!r} for {name}: expected {wanted}", param, ctx)
+            return self.fail(f"invalid value {text!r} for {name}: expected {TYPE_NAMES[kind]}", param, ctx)
 
 
 def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     """Return the settings of a TOML file: ``known`` names with their types, ``[members]`` and ``[raft]``.
 
-    Raise ConfigError with the file and the invalid setting.
+    Raise ConfigError, naming the file and the setting, if one is invalid.
     """
     text = ""
     try:
         toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
         text = decoded(path.read_bytes(), str(path))
-        found: dict[str, Any] = toml.loads(text)
+        settings: dict[str, Any] = toml.loads(text)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     except ValueError as error:
-        place = re.search(r"at line (\d+)", str(error))
-        content = text.split("\n")[int(place[1]) - 1][:80] if place else ""
-        shown = f": {content!r}" if content else ""  # with escapes for characters that look like spaces
-        raise ConfigError(f"{path} is not valid TOML: {error}{shown}") from None
-    for name, value in found.items():
-        wanted = {"members": dict, "raft": dict, **known}.get(name)
-        if wanted is None:
-            there = f"{', '.join(sorted(known))}, and the tables [members] and [raft]"
-            raise ConfigError(f"{path}: unknown setting {name!r}; expected one of {there}")
-        if type(value) is not wanted:
-            raise ConfigError(f"{path}: invalid value {value!r} for {name}: expected {WORDS[wanted]}")
-    swallowed = {"members", "raft", *known} & set(found.get("members", ()))
-    if swallowed:
-        name = min(swallowed)
-        line = next((n for n, each in enumerate(text.splitlines(), 1) if re.match(rf"\W*{name}\W", each)), 0)
+        position = re.search(r"at line (\d+)", str(error))
+        content = text.split("\n")[int(position[1]) - 1][:80] if position else ""
+        quoted = f": {content!r}" if content else ""  # repr reveals characters that look like spaces
+        raise ConfigError(f"{path} is not valid TOML: {error}{quoted}") from None
+    for name, value in settings.items():
+        expected = {"members": dict, "raft": dict, **known}.get(name)
+        if expected is None:
+            names = f"{', '.join(sorted(known))}, and the tables [members] and [raft]"
+            raise ConfigError(f"{path}: unknown setting {name!r}; expected one of {names}")
+        if type(value) is not expected:
+            raise ConfigError(f"{path}: invalid value {value!r} for {name}: expected {TYPE_NAMES[expected]}")
+    misplaced = {"members", "raft", *known} & set(settings.get("members", ()))
+    if misplaced:
+        name = min(misplaced)
+        line = next((n for n, row in enumerate(text.splitlines(), 1) if re.match(rf"\W*{name}\W", row)), 0)
         raise ConfigError(
             f"{path}, line {line}: {name!r} is below [members], where it would name a member; write settings above "
             "the first [table]"
         )
-    if "raft" in found:
-        found["raft"] = [f"{name}={str(value).lower()}" for name, value in found["raft"].items()]
-    return found
+    if "raft" in settings:
+        settings["raft"] = [f"{name}={str(value).lower()}" for name, value in settings["raft"].items()]
+    return settings
 
 
-def misspelt(command: click.Command) -> list[tuple[str, str]]:
-    """Return variables that ``command`` does not read, each with the similar setting."""
-    known = [each.envvar for each in command.params if isinstance(each.envvar, str)]
-    plain = {name.replace("_", ""): name for name in known}
-    found = []
+def misspelled_variables(command: click.Command) -> list[tuple[str, str]]:
+    """Return the environment variables that look like typos, each with the variable that was probably meant."""
+    known = [param.envvar for param in command.params if isinstance(param.envvar, str)]
+    by_letters = {name.replace("_", ""): name for name in known}
+    typos = []
     for name in sorted(os.environ):
         if name.startswith("QUORATE_") and name not in known:
-            alike = difflib.get_close_matches(name.replace("_", ""), plain, 1, ALIKE)
-            found += [(name, plain[alike[0]])] if alike else []
-    return found
-
-
-WORDS: Final = {str: "text", bool: "true or false", dict: "a table", int: "an integer"}
+            matches = difflib.get_close_matches(name.replace("_", ""), by_letters, 1, SIMILARITY_MIN)
+            typos += [(name, by_letters[matches[0]])] if matches else []
+    return typos

@@ -1,7 +1,4 @@
-"""Reads text from users: with byte order marks, UTF-16, quotation marks, and lists with any separator.
-
-All commands that read files, standard input or lists of words use it.
-"""
+"""Reads text the way users provide it: with byte order marks, in UTF-16, quoted, or as lists with any separator."""
 
 from __future__ import annotations
 
@@ -15,18 +12,18 @@ from quorate.mapping.text import MARKS, NO_MARK
 
 __all__ = ["read_lines", "without_comments", "words"]
 
-CHUNK: Final = 1 << 18
-"""The most bytes of standard input to read at once."""
+CHUNK_BYTES: Final = 1 << 18
+"""The maximum size of one read."""
 
 
 def read_lines(read: Callable[[int], bytes], source: str) -> Iterator[list[bytes]]:
-    """Yield non-empty lines without their ends, in batches as they arrive. UTF-16 is converted to UTF-8."""
-    chunk = read(CHUNK)
-    while chunk and any(mark.startswith(chunk) and mark != chunk for mark in MARKS) and (more := read(CHUNK)):
+    """Yield non-empty lines without line endings, in batches as they arrive. UTF-16 is converted to UTF-8."""
+    chunk = read(CHUNK_BYTES)
+    while chunk and any(mark.startswith(chunk) and mark != chunk for mark in MARKS) and (more := read(CHUNK_BYTES)):
         chunk += more
     decoder = None
     if chunk.startswith(codecs.BOM_UTF8):
-        chunk = chunk.removeprefix(codecs.BOM_UTF8) or read(CHUNK)
+        chunk = chunk.removeprefix(codecs.BOM_UTF8) or read(CHUNK_BYTES)
     elif chunk.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         decoder = codecs.getincrementaldecoder("utf-16")()
     rest = b""
@@ -35,16 +32,16 @@ def read_lines(read: Callable[[int], bytes], source: str) -> Iterator[list[bytes
             chunk = decoder.decode(chunk).encode()
         if b"\0" in chunk:
             raise ConfigError(f"{source}: {NO_MARK}; expected one name on each line, not the output of find -print0")
-        whole, end, rest = (rest + chunk).rpartition(b"\n")
-        if batch := [line for line in (whole + end).splitlines() if line.strip()]:
+        complete, end, rest = (rest + chunk).rpartition(b"\n")
+        if batch := [line for line in (complete + end).splitlines() if line.strip()]:
             yield batch
-        chunk = read(CHUNK)
+        chunk = read(CHUNK_BYTES)
     if batch := [line for line in rest.splitlines() if line.strip()]:
         yield batch
 
 
 def without_comments(text: str) -> str:
-    """Remove each comment: from a ``#`` that begins a word to the end of its line.
+    """Remove each comment: from a ``#`` at the start of a word to the end of the line.
 
     >>> without_comments("rack#1 # old")
     'rack#1 '

@@ -29,24 +29,25 @@ def document(**fields: Any) -> dict[str, Any]:
     >>> document(key=b"a", value=b"\\xff", revision=3)
     {'key': 'a', 'value_base64': '/w==', 'revision': 3}
     """
-    made: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for name, value in fields.items():
         if not isinstance(value, bytes):
-            made[name] = value
+            result[name] = value
             continue
         try:
-            made[name] = value.decode()
+            result[name] = value.decode()
         except UnicodeDecodeError:
-            made[f"{name}_base64"] = base64.b64encode(value).decode()
-    return made
+            result[f"{name}_base64"] = base64.b64encode(value).decode()
+    return result
 
 
 def percent(fraction: float) -> str:
+    """Format a fraction as a percentage."""
     return f"{fraction * 100:.2f} %"
 
 
 def utc_time(seconds: float) -> str:
-    """Format seconds since 1970.
+    """Format a Unix time.
 
     >>> utc_time(1.5)
     '1970-01-01T00:00:01Z'
@@ -54,8 +55,9 @@ def utc_time(seconds: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
-def print_json(document: Any) -> None:
-    click.echo(json.dumps(document, ensure_ascii=False, indent=2))
+def print_json(value: Any) -> None:
+    """Print a value as indented JSON."""
+    click.echo(json.dumps(value, ensure_ascii=False, indent=2))
 
 
 def print_event(event: str, *, err: bool = False, **fields: Any) -> None:
@@ -64,7 +66,7 @@ def print_event(event: str, *, err: bool = False, **fields: Any) -> None:
 
 
 def report_done(as_json: bool, text: str, **fields: Any) -> None:
-    """Confirm a change."""
+    """Confirm a change, as text or as JSON with these fields."""
     if as_json:
         print_json({"done": True, **fields})
     else:

@@ -1,6 +1,6 @@
-"""Formats log lines for people and programs: time, level, message, then fields.
+"""Log formats. A line has the time, the level, the message, and then fields.
 
-``text``: ``2026-01-01T00:00:00.000Z INFO leader node=a leader=b term=3``; ``json``: the same as one object a line.
+``text``: ``2026-01-01T00:00:00.000Z INFO leader node=a leader=b term=3``; ``json``: the same as one object per line.
 ``extra={"fields": {...}}`` passes the fields. Records of other libraries have none.
 """
 
@@ -13,41 +13,41 @@ from typing import Any, TextIO
 
 from quorate.cli import visible
 
-__all__ = ["JsonLines", "TextLines", "begin"]
+__all__ = ["JsonFormatter", "TextFormatter", "configure_logging"]
 
 
-def _stamp(record: logging.LogRecord) -> str:
+def _timestamp(record: logging.LogRecord) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created)) + f".{int(record.msecs):03d}Z"
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:
-    found = getattr(record, "fields", None)
-    return found if isinstance(found, dict) else {}
+    fields = getattr(record, "fields", None)
+    return fields if isinstance(fields, dict) else {}
 
 
 def _quoted(value: Any) -> str:
     text = "" if value is None else str(value)
-    simple = text and all(one.isprintable() and one not in ' "=' for one in text)
-    return text if simple else json.dumps(text, ensure_ascii=False)
+    is_plain = text and all(char.isprintable() and char not in ' "=' for char in text)
+    return text if is_plain else json.dumps(text, ensure_ascii=False)
 
 
-class TextLines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """``key=value`` after the message. Values with spaces are quoted."""
 
     def format(self, record: logging.LogRecord) -> str:
-        parts = [_stamp(record), record.levelname, visible(record.getMessage().replace("\n", " "))]
+        parts = [_timestamp(record), record.levelname, visible(record.getMessage().replace("\n", " "))]
         parts += [f"{name}={_quoted(value)}" for name, value in _fields(record).items()]
         if record.exc_info:
             parts.append(f"trace={_quoted(self.formatException(record.exc_info))}")
         return " ".join(parts)
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """One JSON object per line: ``time``, ``level``, ``message``, and the fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         document = {
-            "time": _stamp(record),
+            "time": _timestamp(record),
             "level": record.levelname,
             "message": record.getMessage(),
             **_fields(record),
@@ -57,10 +57,10 @@ class JsonLines(logging.Formatter):
         return json.dumps(document, ensure_ascii=False, default=str)
 
 
-def begin(stream: TextIO, *, level: str, form: str) -> logging.Logger:
+def configure_logging(stream: TextIO, *, level: str, log_format: str) -> logging.Logger:
     """Write the log of ``quorate`` to ``stream``, and return its logger."""
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(JsonLines() if form == "json" else TextLines())
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     log = logging.getLogger("quorate")
     log.handlers[:] = [handler]
     log.propagate = False

@@ -1,7 +1,7 @@
-"""Shared output of commands: a console, tables for terminals and pipes, and JSON.
+"""Tables for terminals and pipes.
 
-On a terminal, tables have colors and frames. In a pipe they are plain, aligned and never cut, for people and for awk.
-Text of users and of nodes is printed as it is: never as markup, as an emoji code or as a control sequence.
+On a terminal, tables have colors and frames. In a pipe they are plain, aligned and never truncated, which suits awk.
+Text from users and nodes is never interpreted as markup or as an emoji code.
 
 Rich is imported by the functions that use it, because it would double the time that a small command takes to start.
 """
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 __all__ = ["aligned", "bar", "console", "fitted", "is_terminal", "table"]
 
 PIPE_WIDTH = 10_000
-"""The width of a pipe. It is so large that nothing is cut or wrapped."""
+"""The width of a pipe. It is large enough that nothing is truncated or wrapped."""
 
 
 def is_terminal() -> bool:
@@ -28,7 +28,7 @@ def is_terminal() -> bool:
 
 
 def console(*, stderr: bool = False) -> Console:
-    """A console for standard output, or standard error, as it is now; tests and pipes replace it.
+    """Return a console for the current standard output or standard error.
 
     In a pipe there are no colors, even with FORCE_COLOR, because Rich would also use the width of a terminal.
     """
@@ -42,27 +42,27 @@ def console(*, stderr: bool = False) -> Console:
     )
 
 
-def table(to: Console, *columns: str, left: int = 1, wrapped: str = "") -> Table:
-    """An empty table whose first ``left`` columns are text, and the others numbers.
+def table(out: Console, *columns: str, left: int = 1, wrapped: str = "") -> Table:
+    """Return an empty table whose first ``left`` columns are text, and the others numbers.
 
-    The text of the column ``wrapped`` continues on further lines if the terminal is too narrow.
+    The column ``wrapped`` wraps if the terminal is too narrow.
     """
     from rich import box
     from rich.table import Table
 
-    made = Table(
-        box=box.SIMPLE_HEAD if to.is_terminal else None,
-        pad_edge=to.is_terminal,
+    result = Table(
+        box=box.SIMPLE_HEAD if out.is_terminal else None,
+        pad_edge=out.is_terminal,
         header_style="bold",
-        padding=(0, 2, 0, 0) if not to.is_terminal else (0, 1),
+        padding=(0, 2, 0, 0) if not out.is_terminal else (0, 1),
     )
     for number, column in enumerate(columns):
-        made.add_column(column, justify="left" if number < left else "right", no_wrap=column != wrapped)
-    return made
+        result.add_column(column, justify="left" if number < left else "right", no_wrap=column != wrapped)
+    return result
 
 
 def fitted(
-    to: Console,
+    out: Console,
     columns: Sequence[str],
     rows: Sequence[Sequence[str]],
     *,
@@ -70,34 +70,34 @@ def fitted(
     spare: Sequence[str] = (),
     wrapped: str = "",
 ) -> Table:
-    """A table of these rows without as many of the ``spare`` columns, in this order, as a narrow terminal demands."""
-    made = table(to, *columns, left=left, wrapped=wrapped)
+    """Return a table of these rows. If it is too wide, drop ``spare`` columns, in order, until it fits."""
+    result = table(out, *columns, left=left, wrapped=wrapped)
     for row in rows:
-        made.add_row(*row)
-    if not spare or to.measure(made, options=to.options.update(width=PIPE_WIDTH)).maximum <= to.width:
-        return made
-    gone = columns.index(spare[0])
+        result.add_row(*row)
+    if not spare or out.measure(result, options=out.options.update(width=PIPE_WIDTH)).maximum <= out.width:
+        return result
+    dropped = columns.index(spare[0])
     return fitted(
-        to, [*columns[:gone], *columns[gone + 1 :]], [[*row[:gone], *row[gone + 1 :]] for row in rows],
-        left=left - (gone < left), spare=spare[1:], wrapped=wrapped,
+        out, [*columns[:dropped], *columns[dropped + 1 :]], [[*row[:dropped], *row[dropped + 1 :]] for row in rows],
+        left=left - (dropped < left), spare=spare[1:], wrapped=wrapped,
     )  # fmt: skip
 
 
 def aligned(rows: Iterable[Sequence[str]], *, left: int = 1) -> str:
-    """Rows as plain lines of aligned columns: fast, for lists that may be long. The first ``left`` columns are text.
+    """Format rows as plain aligned columns, which is fast for long lists. The first ``left`` columns are text.
 
     >>> print(aligned([("key", "revision"), ("a/1", "7")]))
     key  revision
     a/1         7
     """
     rows = list(rows)
-    sizes = [[_width(cell) for cell in row] for row in rows]
-    widths = [max(column) for column in zip(*sizes, strict=True)]
+    cell_widths = [[_width(cell) for cell in row] for row in rows]
+    widths = [max(column) for column in zip(*cell_widths, strict=True)]
     lines = []
-    for row, own in zip(rows, sizes, strict=True):
+    for row, row_widths in zip(rows, cell_widths, strict=True):
         cells = []
         for number, cell in enumerate(row):
-            space = " " * (widths[number] - own[number])
+            space = " " * (widths[number] - row_widths[number])
             cells.append(cell + space if number < left else space + cell)
         lines.append("  ".join(cells))
     return "\n".join(lines)
@@ -111,7 +111,7 @@ def _width(text: str) -> int:
     return cell_len(text)
 
 
-def bar(value: float, most: float, width: int = 24) -> str:
-    """A bar of up to ``width`` columns, in eighths of a column."""
-    eighths = round(max(0.0, value / most if most else 0.0) * width * 8)
+def bar(value: float, maximum: float, width: int = 24) -> str:
+    """Return a bar of up to ``width`` columns, with a resolution of an eighth of a column."""
+    eighths = round(max(0.0, value / maximum if maximum else 0.0) * width * 8)
     return "█" * (eighths // 8) + ("", "▏", "▎", "▍", "▌", "▋", "▊", "▉")[eighths % 8]

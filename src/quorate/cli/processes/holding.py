@@ -1,7 +1,7 @@
-"""Run a command while a lock is held: forward signals to it, end it if the lock is lost, and return its exit code.
+"""Run a command while a lock is held: forward signals to it, and terminate it if the lock is lost.
 
-This module controls the supervisor process, which runs the command. It does not use the cluster: it gets the remaining
-time of the lock, and a notifier for its loss.
+This module controls the supervisor process, which runs the command. It does not talk to the cluster: the caller
+passes the remaining time of the lock, and a notifier for its loss.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ __all__ = ["EX_TEMPFAIL", "EX_UNAVAILABLE", "Notifier", "run_held"]
 EX_UNAVAILABLE: Final = 69
 """The exit code if no node answers, as in flock(1) and sysexits.h."""
 EX_TEMPFAIL: Final = 75
-"""The exit code if the lock was lost and the command was ended. In sysexits.h it means "try again later"."""
-FORWARDED: Final = (
+"""The exit code if the lock was lost and the command was terminated. In sysexits.h it means "try again later"."""
+FORWARDED_SIGNALS: Final = (
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH,
 )  # fmt: skip
 
-Tell = Callable[..., object]
+Report = Callable[..., object]
 
 
 class Notifier:
-    """Passes signals and notifications from other threads as bytes of one descriptor. A context manager."""
+    """A pipe that wakes the main thread for signals and for notifications from other threads. A context manager."""
 
     def __init__(self) -> None:
         self._read_end, self._write_end = os.pipe()
-        for each in (self._read_end, self._write_end):
-            os.set_blocking(each, False)
+        for descriptor in (self._read_end, self._write_end):
+            os.set_blocking(descriptor, False)
         self.reason: str | None = None
-        """The reason of the first notification, or None."""
+        """The reason for the first notification, or None."""
 
     def fileno(self) -> int:
         return self._read_end
@@ -61,7 +61,7 @@ class Notifier:
         """Receive the signals that would end this process. Ignored ones stay ignored."""
         previous = signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
         try:
-            with handling(FORWARDED, do_nothing, keep_ignored=True):
+            with handling(FORWARDED_SIGNALS, do_nothing, keep_ignored=True):
                 yield
         finally:
             signal.set_wakeup_fd(previous)
@@ -83,18 +83,18 @@ def run_held(
     remaining: Callable[[], float],
     lease: float,
     grace: float,
-    tell: Tell,
+    report: Report,
 ) -> int:
     """Run the command until it ends, or until the lock is lost. Return the exit code for the shell.
 
-    ``remaining`` returns the seconds for which the lock is certainly held. ``tell(event, **fields)`` reports events.
+    ``remaining`` returns the seconds for which the lock is certainly held. ``report(event, **fields)`` reports events.
     """
     with notifier.signals():
         supervisor.run(command, {**os.environ, **environment}, until=now() + remaining(), grace=grace)
-        return _Run(supervisor, notifier, command, remaining, lease, tell).run()
+        return _HeldCommand(supervisor, notifier, command, remaining, lease, report).run()
 
 
-class _Run:
+class _HeldCommand:
     def __init__(
         self,
         supervisor: Supervisor,
@@ -102,36 +102,36 @@ class _Run:
         command: Sequence[str],
         remaining: Callable[[], float],
         lease: float,
-        tell: Tell,
+        report: Report,
     ) -> None:
         self.supervisor = supervisor
         self.notifier = notifier
         self.command = command
         self.remaining = remaining
         self.lease = lease
-        self.tell = tell
-        self.terminal = is_foreground(os.getpid())
+        self.report = report
+        self.has_terminal = is_foreground(os.getpid())
         self.group = 0
-        self.lost = False
+        self.is_lost = False
 
     def run(self) -> int:
         try:
             while True:
                 select.select([self.supervisor.fileno(), self.notifier.fileno()], [], [], self.lease / 6)
-                code = self._turn()
+                code = self._step()
                 if code is not None:
                     return code
         finally:
-            if self.terminal:
+            if self.has_terminal:
                 _take_terminal(os.getpgrp())
 
-    def _turn(self) -> int | None:
+    def _step(self) -> int | None:
         for number in self.notifier.signals_received():
             self.supervisor.forward(number)
-        if self.notifier.reason is not None and not self.lost:
-            self._lose(self.notifier.reason)
+        if self.notifier.reason is not None and not self.is_lost:
+            self._mark_lost(self.notifier.reason)
             self.supervisor.end()
-        elif not self.lost:
+        elif not self.is_lost:
             self.supervisor.hold(now() + self.remaining())
         if select.select([self.supervisor.fileno()], [], [], 0)[0]:
             for event in self.supervisor.events():
@@ -140,39 +140,39 @@ class _Run:
                     return code
         return None
 
-    def _lose(self, reason: str) -> None:
-        self.lost = True
-        self.tell("lost", reason=reason)
+    def _mark_lost(self, reason: str) -> None:
+        self.is_lost = True
+        self.report("lost", reason=reason)
 
     def _handle(self, event: dict[str, Any]) -> int | None:
         if "started" in event:
             self.group = event["started"]
-            self.tell("started", process=self.group)
+            self.report("started", process=self.group)
         if "failed" in event:
-            self.tell("failed", command=self.command[0], reason=os.strerror(event["failed"]))
+            self.report("failed", command=self.command[0], reason=os.strerror(event["failed"]))
             return 127 if event["failed"] == errno.ENOENT else 126
-        if "late" in event and not self.lost:
-            self._lose("the cluster did not answer until its lease was about to expire")
-        if "stopped" in event and self.terminal:
-            self._stop_too()
+        if "late" in event and not self.is_lost:
+            self._mark_lost("the cluster did not answer until its lease was about to expire")
+        if "stopped" in event and self.has_terminal:
+            self._suspend()
         if "exit" in event:
             code = shell_exit_code(event["exit"])
-            self.tell("ended", code=code)
-            return EX_TEMPFAIL if self.lost else code
+            self.report("ended", code=code)
+            return EX_TEMPFAIL if self.is_lost else code
         if "gone" in event:
             if self.group:
                 with contextlib.suppress(OSError):
                     os.killpg(self.group, signal.SIGKILL)
-            self.tell("failed", command=self.command[0], reason="its supervisor process was killed")
+            self.report("failed", command=self.command[0], reason="its supervisor process was killed")
             return EX_TEMPFAIL
         return None
 
-    def _stop_too(self) -> None:
+    def _suspend(self) -> None:
         """After Ctrl-Z, stop this process too and return the terminal to the shell. The lock ends with its lease."""
         _take_terminal(os.getpgrp())
-        self.tell("stopped", lease=self.lease)
+        self.report("stopped", lease=self.lease)
         os.kill(os.getpid(), signal.SIGSTOP)
-        # Here the shell has continued us, in the foreground or not.
+        # The shell has resumed this process, in the foreground or in the background.
         if self.notifier.reason is None and self.remaining() > 0:
             if is_foreground(os.getpid()):
                 _take_terminal(self.group)
@@ -181,9 +181,5 @@ class _Run:
 
 def _take_terminal(group: int) -> None:
     """Make a process group the foreground of the terminal, even from the background."""
-    before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    try:
-        with contextlib.suppress(OSError):
-            os.tcsetpgrp(0, group)
-    finally:
-        signal.signal(signal.SIGTTOU, before)
+    with handling([signal.SIGTTOU], signal.SIG_IGN), contextlib.suppress(OSError):
+        os.tcsetpgrp(0, group)

@@ -1,8 +1,7 @@
 """The connection between `quorate up` and each node that it started: a socket pair.
 
-The parent sends one byte, and the child answers with one line of JSON: its status, and how long a round to the quorum
-took. When the parent ends, the child reads the end of the stream and stops. The kernel kills a child that cannot read.
-This module does not start processes and does not use terminals.
+The parent sends one byte, and the child answers with one line of JSON: its status, and the duration of a quorum round
+trip. When the parent exits, the child reads end-of-file and stops. If the child is paused, the kernel kills it.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ PR_SET_PDEATHSIG: Final = 1
 
 
 def die_with_parent(parent: int) -> None:
-    """Let the kernel kill this process when its parent ends, even if this process is stopped (Linux only)."""
+    """Let the kernel kill this process when its parent exits, even if this process is stopped (Linux only)."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
-            os.kill(os.getpid(), signal.SIGKILL)  # the parent ended before this call
+            os.kill(os.getpid(), signal.SIGKILL)  # the parent exited before this call
 
 
 class ParentWatch:
-    """The child's end. ``status`` and ``barrier`` are functions of the node. The end of the parent calls ``stop``."""
+    """The child's end. ``status`` and ``barrier`` call the node. ``stop`` runs when the parent exits."""
 
     def __init__(
         self,
@@ -48,8 +47,8 @@ class ParentWatch:
         barrier: Callable[[float], object],
         stop: Callable[[], object],
     ) -> None:
-        self._line = socket.socket(fileno=descriptor)
-        self._line.setblocking(True)
+        self._connection = socket.socket(fileno=descriptor)
+        self._connection.setblocking(True)
         self._status = status
         self._barrier = barrier
         self._stop = stop
@@ -57,18 +56,18 @@ class ParentWatch:
 
     def _run(self) -> None:
         with contextlib.suppress(OSError):
-            while self._line.recv(64):
-                self._line.sendall(json.dumps(self._answer()).encode() + b"\n")
+            while self._connection.recv(64):
+                self._connection.sendall(json.dumps(self._reply()).encode() + b"\n")
         self._stop()
 
-    def _answer(self) -> dict[str, Any]:
+    def _reply(self) -> dict[str, Any]:
         try:
-            begin = time.perf_counter()
+            started = time.perf_counter()
             try:
                 self._barrier(ROUND_SECONDS)
-                took: float | None = time.perf_counter() - begin
+                round_seconds: float | None = time.perf_counter() - started
             except QuorateError:
-                took = None
-            return {**self._status(), "round_seconds": took}
+                round_seconds = None
+            return {**self._status(), "round_seconds": round_seconds}
         except QuorateError as error:
             return {"error": str(error)}

@@ -12,14 +12,14 @@ from typing import Final, NoReturn
 
 __all__ = ["TERMINATING", "Signals", "do_nothing", "exit_on_signal", "handling"]
 
+Handler = Callable[[int, FrameType | None], object] | signal.Handlers
+
 TERMINATING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 """The signals that ask a command to exit."""
 
 
 @contextlib.contextmanager
-def handling(
-    numbers: Iterable[int], handler: Callable[[int, FrameType | None], object], *, keep_ignored: bool = False
-) -> Iterator[None]:
+def handling(numbers: Iterable[int], handler: Handler, *, keep_ignored: bool = False) -> Iterator[None]:
     """Install a handler for the duration of the block. With ``keep_ignored``, ignored signals stay ignored."""
     previous = {number: signal.getsignal(number) for number in numbers}
     try:

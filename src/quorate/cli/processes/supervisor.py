@@ -29,14 +29,14 @@ from quorate.cli.processes.signals import do_nothing
 __all__ = ["Supervisor", "is_foreground", "now"]
 
 _MESSAGE_BYTES_MAX: Final = 1 << 22
-HEARD: Final = (
+HANDLED_SIGNALS: Final = (
     signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now() -> float:
-    """Return the seconds of a clock that all processes share and that includes the time in which the machine slept."""
+    """Return the time of a clock that all processes share and that keeps running while the machine is suspended."""
     return time.clock_gettime(_CLOCK)
 
 
@@ -47,71 +47,71 @@ class Supervisor:
     """
 
     def __init__(self) -> None:
-        self._line, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._connection, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self._received = b""
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()
-        self._process = os.fork()
-        if not self._process:
-            self._line.close()
-            _run_supervisor(theirs, parent)
-        theirs.close()
+        self._pid = os.fork()
+        if not self._pid:
+            self._connection.close()
+            _run_supervisor(child_end, parent)
+        child_end.close()
 
     def fileno(self) -> int:
-        return self._line.fileno()
+        return self._connection.fileno()
 
     def run(self, command: Sequence[str], environment: dict[str, str], *, until: float, grace: float) -> None:
         """Start the command. ``until`` is as in :meth:`hold`. ``grace``: seconds between TERM and KILL."""
-        self._tell(run=list(command), environment=environment, until=_finite(until), grace=grace)
+        self._send(run=list(command), environment=environment, until=_finite(until), grace=grace)
 
     def hold(self, until: float) -> None:
         """Allow the command to run until this time of :func:`now`."""
-        self._tell(until=_finite(until))
+        self._send(until=_finite(until))
 
     def forward(self, number: int) -> None:
         """Send a signal to the command's group."""
-        self._tell(signal=number)
+        self._send(signal=number)
 
     def end(self) -> None:
         """End the command: send TERM now, and KILL after the grace."""
-        self._tell(end=True)
+        self._send(end=True)
 
     def events(self) -> list[dict[str, Any]]:
         """Return the events since the last call.
 
         They are ``started`` (process), ``failed`` (errno), ``stopped``, ``late`` (near the deadline), ``exit`` (the
-        code as in subprocess), and ``gone`` after the end of the supervisor.
+        code as in subprocess), and ``gone`` if the supervisor has exited.
         """
-        piece = self._line.recv(1 << 16)
-        if not piece:
+        data = self._connection.recv(1 << 16)
+        if not data:
             return [{"gone": True}]
-        *lines, self._received = (self._received + piece).split(b"\n")
+        *lines, self._received = (self._received + data).split(b"\n")
         return [json.loads(line) for line in lines]
 
-    def _tell(self, **what: Any) -> None:
+    def _send(self, **message: Any) -> None:
         with contextlib.suppress(BrokenPipeError):  # events() reports that it is gone
-            self._line.sendall(json.dumps(what).encode() + b"\n")
+            self._connection.sendall(json.dumps(message).encode() + b"\n")
 
     def __enter__(self) -> Supervisor:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._line.close()
+        self._connection.close()
         with contextlib.suppress(ChildProcessError):
-            os.waitpid(self._process, 0)
+            os.waitpid(self._pid, 0)
 
 
 def _finite(until: float) -> float | None:
     return until if math.isfinite(until) else None
 
 
-def _run_supervisor(line: socket.socket, parent: int) -> NoReturn:
+def _run_supervisor(connection: socket.socket, parent: int) -> NoReturn:
     """Run the forked process."""
     code = 70
     try:
-        os.setpgid(0, 0)  # it must not receive signals of the terminal
-        _Loop(line, parent).run()
+        os.setpgid(0, 0)  # it must not receive signals from the terminal
+        _Loop(connection, parent).run()
         code = 0
     except BaseException:
         traceback.print_exc()
@@ -122,57 +122,56 @@ def _run_supervisor(line: socket.socket, parent: int) -> NoReturn:
 class _Loop:
     """Watches the connection, the command and the clock until the command or the holder ends."""
 
-    def __init__(self, line: socket.socket, parent: int) -> None:
-        self.line = line
+    def __init__(self, connection: socket.socket, parent: int) -> None:
+        self.connection = connection
         self.parent = parent
         self.received = b""
         self.process: subprocess.Popen[bytes] | None = None
         self.until = math.inf
         self.grace = 0.0
         self.kill_at = math.inf
-        """Finite after TERM was sent."""
-        self.woken, wake = os.pipe()
-        for each in (self.woken, wake):
-            os.set_blocking(each, False)
-        for number in HEARD:
-            if (
-                signal.getsignal(number) is not signal.SIG_IGN
-            ):  # ignored signals stay ignored in the command, as with nohup
+        """When to send SIGKILL. Infinite until SIGTERM is sent."""
+        self.wakeup_read, wakeup_write = os.pipe()
+        for descriptor in (self.wakeup_read, wakeup_write):
+            os.set_blocking(descriptor, False)
+        for number in HANDLED_SIGNALS:
+            # Ignored signals stay ignored in the command, as with nohup.
+            if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, do_nothing)
-        signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
 
     def run(self) -> None:
         poll = select.poll()
-        poll.register(self.line, select.POLLIN)
-        poll.register(self.woken, select.POLLIN)
+        poll.register(self.connection, select.POLLIN)
+        poll.register(self.wakeup_read, select.POLLIN)
         while True:
-            for descriptor, _ in poll.poll(self._patience()):
-                if descriptor == self.woken:
+            for descriptor, _ in poll.poll(self._poll_timeout_ms()):
+                if descriptor == self.wakeup_read:
                     with contextlib.suppress(BlockingIOError):
-                        os.read(self.woken, 4096)
-                elif not self._listen():
+                        os.read(self.wakeup_read, 4096)
+                elif not self._receive():
                     self._signal(signal.SIGKILL)
                     return
-            if self._watch_command():
+            if self._check_command():
                 return
-            self._watch_clock()
+            self._check_deadline()
 
-    def _patience(self) -> float | None:
+    def _poll_timeout_ms(self) -> float | None:
         """Return the milliseconds until the next action."""
         if self.process is None:
             return None
         at = self.kill_at if math.isfinite(self.kill_at) else self.until - self.grace
         return max((at - now()) * 1000, 0) + 1 if math.isfinite(at) else None
 
-    def _listen(self) -> bool:
-        """Handle messages of the holder. Return False after its end."""
+    def _receive(self) -> bool:
+        """Handle messages from the holder. Return False if it has exited."""
         try:
-            piece = self.line.recv(1 << 16)
+            data = self.connection.recv(1 << 16)
         except ConnectionResetError:
             return False
-        if not piece or len(self.received) > _MESSAGE_BYTES_MAX:
+        if not data or len(self.received) > _MESSAGE_BYTES_MAX:
             return False
-        *lines, self.received = (self.received + piece).split(b"\n")
+        *lines, self.received = (self.received + data).split(b"\n")
         for line in lines:
             message = json.loads(line)
             if "until" in message:
@@ -183,16 +182,16 @@ class _Loop:
             if "signal" in message:
                 self._signal(message["signal"])
             if "end" in message:
-                self._end(now() + self.grace)
+                self._terminate(now() + self.grace)
         return True
 
     def _start(self, command: list[str], environment: dict[str, str]) -> None:
         supervisor = os.getpid()
-        terminal = is_foreground(self.parent)
+        has_terminal = is_foreground(self.parent)
 
-        def before() -> None:  # this process has one thread, so anything may be done here
+        def before_exec() -> None:  # this process has one thread, so any code is safe after the fork
             os.setpgid(0, 0)
-            if terminal:
+            if has_terminal:
                 signal.signal(signal.SIGTTOU, signal.SIG_IGN)
                 os.tcsetpgrp(0, os.getpid())
                 signal.signal(signal.SIGTTOU, signal.SIG_DFL)
@@ -201,13 +200,13 @@ class _Loop:
         try:
             # The command inherits the descriptors of Quorate's caller, as in `quorate lock job -- cat <(echo hi)`. The
             # exec closes those that Quorate has opened.
-            self.process = subprocess.Popen(command, env=environment, preexec_fn=before, close_fds=False)
+            self.process = subprocess.Popen(command, env=environment, preexec_fn=before_exec, close_fds=False)
         except OSError as error:
-            self._tell(failed=error.errno)
+            self._send(failed=error.errno)
         else:
-            self._tell(started=self.process.pid)
+            self._send(started=self.process.pid)
 
-    def _watch_command(self) -> bool:
+    def _check_command(self) -> bool:
         """Return whether the command has ended and its exit was reported."""
         if self.process is None:
             return False
@@ -215,28 +214,28 @@ class _Loop:
         if not os.waitid(os.P_PID, process, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             with contextlib.suppress(ChildProcessError):  # it has just exited
                 if os.waitid(os.P_PID, process, os.WSTOPPED | os.WNOHANG):
-                    self._tell(stopped=True)
+                    self._send(stopped=True)
             return False
         if math.isfinite(self.kill_at):
             # Kill remaining processes of the group. Its number is not reused before the exit code is collected.
             self._signal(signal.SIGKILL)
-        self._tell(exit=self.process.wait())
+        self._send(exit=self.process.wait())
         with contextlib.suppress(OSError):
-            self.line.shutdown(socket.SHUT_WR)
-            while self.line.recv(1 << 16):  # closing with unread input could lose the last message
+            self.connection.shutdown(socket.SHUT_WR)
+            while self.connection.recv(1 << 16):  # closing with unread input could lose the last message
                 pass
         return True
 
-    def _watch_clock(self) -> None:
+    def _check_deadline(self) -> None:
         at = now()
         if at >= self.kill_at:
             self._signal(signal.SIGKILL)
-            self.kill_at = at + 1.0  # repeat the signal until the end is seen
+            self.kill_at = at + 1.0  # repeat the signal until the command exits
         elif self.process is not None and at >= self.until - self.grace and math.isinf(self.kill_at):
-            self._tell(late=True)
-            self._end(min(self.until, at + self.grace))
+            self._send(late=True)
+            self._terminate(min(self.until, at + self.grace))
 
-    def _end(self, kill_at: float) -> None:
+    def _terminate(self, kill_at: float) -> None:
         if math.isinf(self.kill_at):
             self._signal(signal.SIGTERM)
             self._signal(signal.SIGCONT)  # a stopped process would not handle the signal
@@ -248,13 +247,13 @@ class _Loop:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.process.pid, number)
 
-    def _tell(self, **what: Any) -> None:
+    def _send(self, **message: Any) -> None:
         with contextlib.suppress(OSError):
-            self.line.sendall(json.dumps(what).encode() + b"\n")
+            self.connection.sendall(json.dumps(message).encode() + b"\n")
 
 
 def is_foreground(process: int) -> bool:
-    """Return whether standard input is a terminal whose foreground is the group of this process."""
+    """Return whether standard input is a terminal with the given process in its foreground."""
     try:
         return os.isatty(0) and os.tcgetpgrp(0) == os.getpgid(process)
     except OSError:

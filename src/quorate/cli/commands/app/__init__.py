@@ -20,7 +20,7 @@ __all__ = ["app"]
 
 @click.group(commands=[run.run, call.call, jobs.jobs, *PLACEMENT_COMMANDS, *STATE_COMMANDS, *TRANSFER_COMMANDS])
 def app() -> None:
-    """Run the workers of an app, and manage them.
+    """Run and manage the workers of an app.
 
     APP is the name of a quorate.app.App.
     """

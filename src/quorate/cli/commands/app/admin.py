@@ -1,4 +1,4 @@
-"""What the commands that manage an app share."""
+"""Options and helpers shared by the commands that manage an app."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import click
 
 from quorate import aio
 
-if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.connection import Admin
 
 __all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "store_option"]

@@ -15,7 +15,7 @@ from quorate.cli.inputs.options import KEY, client_options
 from quorate.cli.output.formats import readable, report_done
 from quorate.errors import CallFailed, InvalidArgument, QuorateError
 
-if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.model.definition import Definition
     from quorate.app.model.methods import Method
 
@@ -50,7 +50,7 @@ def call(
         problem = f"unknown method {readable(rest[0])!r}" if rest else "KEY or METHOD is missing"
         raise InvalidArgument(f"{problem}; the methods of {component} are {listed(definition.methods)}")
     method = definition.methods[readable(rest[0])]
-    place, arguments = _parse_place(definition, key), _parse_arguments(method, rest[1:])
+    destination, arguments = _parse_destination(definition, key), _parse_arguments(method, rest[1:])
 
     def show(result: Any) -> None:
         value = to_json(method.encode(result))
@@ -58,7 +58,7 @@ def call(
 
     async def run() -> None:
         async with aio.connect(url, timeout=timeout) as client, program.connect(client):
-            reference = definition.reference(**place, timeout=timeout, idempotency_key=idempotency_key)
+            reference = definition.reference(**destination, timeout=timeout, idempotency_key=idempotency_key)
             outcome = getattr(reference, method.name)(*arguments)
             if method.is_stream:
                 async for value in outcome:
@@ -77,7 +77,7 @@ def call(
         raise
 
 
-def _parse_place(definition: Definition, key: bytes) -> dict[str, Any]:
+def _parse_destination(definition: Definition, key: bytes) -> dict[str, Any]:
     from quorate.app.hosting.maintenance import parse_key
 
     kind = definition.declaration.kind

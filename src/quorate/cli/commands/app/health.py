@@ -1,7 +1,7 @@
 """``quorate app run --http``: liveness, readiness and metrics of one worker, or of the workers of a supervisor.
 
-The server runs in threads of its own, so it also answers while user code blocks the event loop. A supervisor asks its
-workers through Unix sockets.
+The server runs in its own threads, so it also answers while user code blocks the event loop. A supervisor queries its
+workers over Unix sockets.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["supervisor_server", "worker_server"]
 
 LOOP_SECONDS: Final = 3.0
 """A worker is not live if its event loop does not answer within this time."""
-ASK_SECONDS: Final = LOOP_SECONDS + 1.0
+REQUEST_SECONDS: Final = LOOP_SECONDS + 1.0
 
 
 def worker_server(address: str, running: Running) -> Health:
@@ -48,27 +48,27 @@ def worker_server(address: str, running: Running) -> Health:
 def supervisor_server(address: str, paths: Sequence[str]) -> Health:
     """Return the server for the workers that listen at these paths."""
 
-    def ask_all(page: str) -> list[tuple[int, bytes]]:
+    def get_all(page: str) -> list[tuple[int, bytes]]:
         with ThreadPoolExecutor(min(len(paths), 32)) as threads:
-            return list(threads.map(lambda path: _ask(path, page), paths))
+            return list(threads.map(lambda path: _get(path, page), paths))
 
     def live() -> bool:
-        return all(status != 503 for status, _ in ask_all("/live"))  # the supervisor replaces a worker that has exited
+        return all(status != 503 for status, _ in get_all("/live"))  # the supervisor replaces a worker that has exited
 
     def ready(timeout: float) -> None:
-        for number, (status, body) in enumerate(ask_all("/ready"), 1):
+        for number, (status, body) in enumerate(get_all("/ready"), 1):
             if status != 200:
                 reason = json.loads(body)["reason"] if body else "the worker does not answer"
                 raise Unreachable(f"process {number}: {reason}")
 
-    return Health(address, live=live, ready=ready, metrics=lambda: _merge(ask_all("/metrics")))
+    return Health(address, live=live, ready=ready, metrics=lambda: _merge(get_all("/metrics")))
 
 
-def _ask(path: str, page: str) -> tuple[int, bytes]:
-    """Return the status and the body of a worker's answer. The status is 0 if it does not run."""
+def _get(path: str, page: str) -> tuple[int, bytes]:
+    """Return the status and the body of a worker's response. The status is 0 if the worker is not running."""
     with contextlib.closing(http.client.HTTPConnection("worker")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
-        connection.sock.settimeout(ASK_SECONDS)
+        connection.sock.settimeout(REQUEST_SECONDS)
         try:
             connection.sock.connect(path)
             connection.request("GET", page)
@@ -80,11 +80,11 @@ def _ask(path: str, page: str) -> tuple[int, bytes]:
             return 0, b""
 
 
-def _merge(answers: list[tuple[int, bytes]]) -> bytes:
-    """Label the samples of each process with its number. A sum would fall whenever one of them restarts."""
+def _merge(responses: list[tuple[int, bytes]]) -> bytes:
+    """Label the samples of each process with its number. A sum would drop whenever a process restarts."""
     prometheus = _prometheus()
     families: dict[str, Any] = {}
-    for number, (status, body) in enumerate(answers, 1):
+    for number, (status, body) in enumerate(responses, 1):
         for family in prometheus.parser.text_string_to_metric_families(body.decode() if status == 200 else ""):
             samples, family.samples = family.samples, []
             families.setdefault(family.name, family).samples += [

@@ -16,7 +16,7 @@ from quorate.cli.output.formats import print_json, utc_time
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Unsupported
 
-if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app import App
 
 __all__ = ["jobs"]
@@ -28,8 +28,8 @@ TIMES_SHOWN: Final = 3
 @click.argument("target", metavar="MODULE:APP")
 @click.argument("job", required=False)
 @click.option("--trigger", is_flag=True, help="Run JOB now.")
-@click.option("--pause", is_flag=True, help="Ignore the due times of JOB until --resume.")
-@click.option("--resume", is_flag=True, help="Continue JOB with its next due time.")
+@click.option("--pause", is_flag=True, help="Skip the scheduled runs of JOB until --resume.")
+@click.option("--resume", is_flag=True, help="Resume JOB from its next scheduled run.")
 @client_options
 def jobs(
     target: str, job: str | None, trigger: bool, pause: bool, resume: bool, url: str | None, timeout: float,
@@ -37,7 +37,7 @@ def jobs(
 ) -> None:  # fmt: skip
     """List the jobs of an app, or the last runs of JOB.
 
-    It asks the workers, so one of them must run.
+    At least one worker must be running.
     """
     from quorate.cli.commands.app.loading import load
 
@@ -49,11 +49,11 @@ def jobs(
         (action,) = actions
         if job is None:
             raise InvalidArgument(f"--{action} needs a job; write `quorate app jobs MODULE:APP JOB --{action}`")
-        id = asyncio.run(_act(program, action, job, url, timeout))
+        run_id = asyncio.run(_act(program, action, job, url, timeout))
         if as_json:
-            print_json({"run": id} if trigger else {"paused": pause})
+            print_json({"run": run_id} if trigger else {"paused": pause})
         else:
-            click.echo(visible(id or f"{job} is {action}d"))
+            click.echo(visible(run_id or f"{job} is {action}d"))
         return
     documents = asyncio.run(_jobs(program, job, url, timeout))
     if as_json:

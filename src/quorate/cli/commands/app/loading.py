@@ -17,7 +17,7 @@ __all__ = ["load"]
 def load(target: str) -> App:
     """Import ``MODULE:APP``, as uvicorn does: the current directory comes first on the path.
 
-    Raises ConfigError if there is no such module or app. An error inside of the module is printed with its traceback.
+    Raise ConfigError if there is no such module or app. An error inside the module is printed with its traceback.
     """
     module_name, _, attributes = target.partition(":")
     if "" in module_name.split(".") or not attributes or "/" in module_name or module_name.endswith(".py"):
@@ -32,22 +32,22 @@ def load(target: str) -> App:
                 f"module {module_name!r} not found in {os.getcwd()} or among the installed packages; run this in "
                 "the directory of your program"
             ) from None
-        raise _failed(module_name) from error
+        raise _import_failed(module_name) from error
     except Exception as error:
-        raise _failed(module_name) from error
-    found: Any = module
+        raise _import_failed(module_name) from error
+    app: Any = module
     for name in attributes.split("."):
-        if not hasattr(found, name):
+        if not hasattr(app, name):
             apps = [name for name, value in vars(module).items() if isinstance(value, App)]
             raise ConfigError(
                 f"{module_name} has no attribute {attributes!r}; its apps are: {', '.join(apps) or 'none'}"
             )
-        found = getattr(found, name)
-    if not isinstance(found, App):
-        raise ConfigError(f"{target} is not an app but of type {type(found).__name__}; name a quorate.app.App")
-    return found
+        app = getattr(app, name)
+    if not isinstance(app, App):
+        raise ConfigError(f"{target} is not an app but of type {type(app).__name__}; name a quorate.app.App")
+    return app
 
 
-def _failed(module_name: str) -> ConfigError:
+def _import_failed(module_name: str) -> ConfigError:
     traceback.print_exc()
     return ConfigError(f"cannot import {module_name}; correct the error above")

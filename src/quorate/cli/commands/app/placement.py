@@ -25,7 +25,7 @@ __all__ = ["PLACEMENT_COMMANDS"]
 @click.argument("name", metavar="[APP]", required=False)
 @client_options
 def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
-    """Show the workers and components of APP, or of all apps, and what fails.
+    """Show the workers, components and failures of APP, or of all apps.
 
     Activations, reminders, messages and jobs that fail are listed with their last error until they succeed. Interrupted
     calls and dropped casts are counted.
@@ -40,7 +40,9 @@ def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> 
             _show_status(document)
         if not documents:
             click.echo("no app is running in this cluster; start one with `quorate app run MODULE:APP`")
-    raise SystemExit(any(each["owned"] < each["slots"] for one in documents for each in one["components"]))
+    raise SystemExit(
+        any(component["owned"] < component["slots"] for document in documents for component in document["components"])
+    )
 
 
 async def _statuses(name: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
@@ -60,10 +62,10 @@ def _show_status(document: dict[str, Any]) -> None:
     out.print(f"app {visible(document['name'])}")
     rows = [
         [
-            visible(each["name"]), visible(each["node"]), visible(each["zone"] or ""), visible(each["address"]),
-            each["state"], str(each["slots"]),
+            visible(row["name"]), visible(row["node"]), visible(row["zone"] or ""), visible(row["address"]),
+            row["state"], str(row["slots"]),
         ]
-        for each in document["workers"]
+        for row in document["workers"]
     ]  # fmt: skip
     columns = ["worker", "node", "zone", "address", "state", "slots"]
     if rows:
@@ -71,17 +73,17 @@ def _show_status(document: dict[str, Any]) -> None:
     else:
         out.print("no worker runs; start one with `quorate app run MODULE:APP`")
     rows = [
-        [visible(each["name"]), each["kind"], *(str(each[column]) for column in ("slots", "owned", "moving"))]
-        for each in document["components"]
+        [visible(row["name"]), row["kind"], *(str(row[column]) for column in ("slots", "owned", "moving"))]
+        for row in document["components"]
     ]
     out.print(fitted(out, ["component", "kind", "slots", "owned", "moving"], rows, left=2))
     if document["failing"]:
         rows = [
             [
-                visible(each["subject"]), visible(each["action"]), visible(each["error"]), each["failed_at"],
-                each["retry_at"] or "", visible(each["worker"]), str(each["failures"]),
+                visible(row["subject"]), visible(row["action"]), visible(row["error"]), row["failed_at"],
+                row["retry_at"] or "", visible(row["worker"]), str(row["failures"]),
             ]
-            for each in document["failing"]
+            for row in document["failing"]
         ]  # fmt: skip
         columns = ["failing", "in", "last error", "failed at", "next try", "worker", "failures"]
         out.print(fitted(out, columns, rows, left=6, spare=("worker", "failed at", "in"), wrapped="last error"))
@@ -128,17 +130,17 @@ undo_option = click.option("--undo", is_flag=True, help="Make it eligible for ke
 @client_options
 @asynchronous
 async def drain(name: str, worker: str, undo: bool, url: str | None, timeout: float, as_json: bool) -> None:
-    """Let WORKER hand over its keys.
+    """Move all keys away from WORKER.
 
-    It gets no others until --undo, also if it starts again.
+    It gets no new keys until --undo, even after a restart.
     """
     from quorate.app.admin import operations
 
     async with connect_admin(name, url, timeout) as admin:
         await operations.drain(admin.client, admin.table, worker, undo=undo)
     handing_over = f"is handing over its keys; `quorate app status {name}` shows how many are left"
-    words = "is eligible for keys again" if undo else handing_over
-    report_done(as_json, f"{worker} {words}")
+    outcome = "is eligible for keys again" if undo else handing_over
+    report_done(as_json, f"{worker} {outcome}")
 
 
 @click.command()
@@ -148,9 +150,9 @@ async def drain(name: str, worker: str, undo: bool, url: str | None, timeout: fl
 @client_options
 @asynchronous
 async def cordon(name: str, node: str, undo: bool, url: str | None, timeout: float, as_json: bool) -> None:
-    """Give workers on NODE no further keys.
+    """Stop assigning keys to the workers on NODE.
 
-    They keep what they own. --undo ends it.
+    They keep the keys that they own. --undo reverses it.
     """
     from quorate.app.admin import operations
 
@@ -184,7 +186,7 @@ async def move(
 async def replace_certificate(name: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Replace the certificate of APP.
 
-    Its processes encrypt their connections with it. It takes ten seconds, and no call fails.
+    The app's processes encrypt their connections with it. The replacement takes ten seconds, and no call fails.
     """
     from quorate.app.placement import certificates
 

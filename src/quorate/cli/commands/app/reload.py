@@ -1,4 +1,4 @@
-"""``quorate app run --reload``: notices changes of the Python files below the current directory."""
+"""``quorate app run --reload``: detects changes to the Python files under the current directory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _log = logging.getLogger("quorate.cli")
 
 
 def watch_files(seconds: float) -> Generator[list[str], None, None]:
-    """Yield the changed files at about this interval, also if there are none. Polls unless watchfiles is installed."""
+    """Yield the changed files, if any, at about this interval. Use watchfiles if it is installed, or else poll."""
     try:
         import watchfiles
 
@@ -24,12 +24,12 @@ def watch_files(seconds: float) -> Generator[list[str], None, None]:
             ".", watch_filter=None, debounce=int(seconds * 1000), rust_timeout=int(seconds * 1000),
             yield_on_timeout=True, ignore_permission_denied=True,
         ):  # fmt: skip
-            # The filter is applied here, so that a stream of other changes, such as a node's log, yields too.
+            # Filter here, not in watchfiles, which would never time out while other files (a node's log) change.
             paths = {Path(os.path.relpath(path)) for _, path in changes if path.endswith(".py")}
             yield sorted(str(path) for path in paths if not any(map(_is_ignored, path.parents[:-1])))
     except ImportError:
         pass
-    except (OSError, RuntimeError) as error:  # such as the limit of inotify
+    except (OSError, RuntimeError) as error:  # such as the inotify limit
         _log.warning("watchfiles has failed, so files are polled: %s", error)
     files = _python_files()
     while True:
@@ -48,6 +48,6 @@ def _python_files() -> dict[Path, int]:
     for folder, folders, names in os.walk("."):
         folders[:] = [name for name in folders if not _is_ignored(Path(folder, name))]
         for path in (Path(folder, name) for name in names if name.endswith(".py")):
-            with contextlib.suppress(OSError):  # removed in between
+            with contextlib.suppress(OSError):  # removed in the meantime
                 times[path] = path.stat().st_mtime_ns
     return times

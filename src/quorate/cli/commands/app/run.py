@@ -1,4 +1,4 @@
-"""``quorate app run``: its options. _app_workers.py has the processes."""
+"""``quorate app run``: options and startup. The processes are in ``workers``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory, running_url
 from quorate.cli.inputs.options import console_option
-from quorate.cli.output.logs import begin
+from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
 from quorate.cli.processes.parent import die_with_parent
 from quorate.client.urls import VARIABLE
@@ -29,7 +29,7 @@ __all__ = ["run"]
     "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
     help="Number of processes. Processes that exit are restarted.",
 )  # fmt: skip
-@click.option("--reload", is_flag=True, help="Restart when a Python file below this directory changes.")
+@click.option("--reload", is_flag=True, help="Restart when a Python file under this directory changes.")
 @click.option(
     "--name",
     default="",
@@ -47,7 +47,7 @@ __all__ = ["run"]
 @click.option("--label", "labels", multiple=True, help="Label that components can require. Can be repeated.")
 @click.option(
     "--store", metavar="URL",
-    help="Where state lives: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
+    help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
 )  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
 @click.option(
@@ -79,38 +79,38 @@ def run(
 ) -> None:
     """Run workers of the app APP in MODULE.
 
-    SIGTERM and Ctrl-C let them hand their keys over to other workers, and then end.
+    On SIGTERM or Ctrl-C, they hand their keys over to other workers and exit.
 
-    Without a URL it uses the cluster of `quorate up` in this directory, or starts one itself in the same way.
+    Without a URL, the command uses the cluster that `quorate up` runs in this directory, or starts one there.
 
-    Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option cannot be used.
+    Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option is invalid.
     """
     from quorate.cli.commands.app.loading import load
-    from quorate.cli.commands.app.workers import Settings, run_worker, supervise, worker_command
+    from quorate.cli.commands.app.workers import WorkerSettings, run_worker, supervise, worker_command
 
     if parent is not None:
         die_with_parent(parent)
-    if store is not None:  # other processes inherit it this way, so their command lines show no password
+    if store is not None:  # children inherit it, which keeps the password off their command lines
         os.environ["QUORATE_APP_STORE"] = store
-    begin(sys.stderr, level=log_level, form=log_format)
+    configure_logging(sys.stderr, level=log_level, log_format=log_format)
     if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
-    settings = Settings(
+    settings = WorkerSettings(
         target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format
     )
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster
 
-        load(target)  # a mistake is told before a cluster starts
-        more = [f"--workers={workers}", *(["--reload"] if reload else [])]
+        load(target)  # report a broken app before starting a cluster
+        options = [f"--workers={workers}", *(["--reload"] if reload else [])]
         try:
             directory = ClusterDirectory(Path(DEFAULT_DIRECTORY), nodes=None, port=None)
         except ConfigError as error:
             raise ConfigError(
                 f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
             ) from None
-        code = run_cluster(directory, worker_command(settings, *more), with_console=with_console)
-        raise SystemExit(0 if code == 130 else code)  # Ctrl-C is how it ends
+        code = run_cluster(directory, worker_command(settings, *options), with_console=with_console)
+        raise SystemExit(0 if code == 130 else code)  # Ctrl-C is the normal way to stop
     if with_console:
         link = click.get_current_context().with_resource(console_process(settings.url))
         click.echo(f"console: {link}", err=True)

@@ -17,7 +17,7 @@ from quorate.cli.output.formats import print_json, readable, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Rejected
 
-if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.state import Document, Inspector
     from quorate.app.state.store import Address
 
@@ -25,9 +25,9 @@ __all__ = ["STATE_COMMANDS"]
 
 key_argument = click.argument("key", type=KEY, required=False)
 limit_option = click.option(
-    "--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Rows on a page."
+    "--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Rows per page."
 )
-after_option = click.option("--after", metavar="CURSOR", help="Continue after the page that ended with this cursor.")
+after_option = click.option("--after", metavar="CURSOR", help="Continue after the page that returned this cursor.")
 map_option = click.option("--map", "map_name", metavar="NAME", help="Use this map of the key instead of its value.")
 item_option = click.option("--item", metavar="KEY", help="Use this item of the map.")
 
@@ -78,7 +78,7 @@ def _print_cursor(page: Document) -> None:
 @click.command()
 @app_argument
 @click.argument("component")
-@click.option("--prefix", type=KEY, default="", help="List only the keys that begin with this.")
+@click.option("--prefix", type=KEY, default="", help="List only the keys that start with this prefix.")
 @limit_option
 @after_option
 @store_option
@@ -156,15 +156,15 @@ async def get_state(
 @click.argument("words", metavar="[KEY] JSON", type=KEY, nargs=-1, required=True)
 @map_option
 @item_option
-@click.option("--schema", type=click.IntRange(0, 2**31), help="Schema of the value.  [default: that of the old value]")
+@click.option("--schema", type=click.IntRange(0, 2**31), help="Schema of the value.  [default: the old value's]")
 @client_options
 def set_state(
     words: tuple[bytes, ...], map_name: str | None, item: str | None, schema: int | None, **options: Any
 ) -> None:
     """Replace the value of KEY.
 
-    With - as JSON, the value comes from standard input. The owner of KEY lets running calls end, stores the value, and
-    starts a new instance.
+    If JSON is -, the value is read from standard input. The owner of KEY lets running calls finish, stores the value,
+    and starts a new instance.
     """
     from quorate.app.admin.values import from_json, parse_json
 
@@ -230,8 +230,8 @@ async def reminders(
 @app_argument
 @click.argument("component", required=False)
 @key_argument
-@click.option("--retry", metavar="ID", help="Send this message again now, or `all` that were set aside.")
-@click.option("--drop", metavar="ID", help="Delete this message, or `all` that were set aside.")
+@click.option("--retry", metavar="ID", help="Resend this message now; `all` resends the ones that were set aside.")
+@click.option("--drop", metavar="ID", help="Delete this message; `all` deletes the ones that were set aside.")
 @limit_option
 @after_option
 @store_option
@@ -243,7 +243,7 @@ async def messages(
 ) -> None:  # fmt: skip
     """List, retry or drop undelivered messages.
 
-    COMPONENT and KEY select the sender. Messages that were set aside come first, and then those that wait.
+    COMPONENT and KEY select the sender. Messages that were set aside are listed before pending ones.
     """
     if retry is not None and drop is not None:
         raise InvalidArgument("choose either --retry or --drop")
@@ -266,13 +266,13 @@ async def messages(
 @app_argument
 @click.argument("component", required=False)
 @click.option("--job", metavar="JOB", help="Remove the record of this job.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @store_option
 @client_options
 def remove(component: str | None, job: str | None, yes: bool, store: str, as_json: bool, **target: Any) -> None:
-    """Remove APP, a COMPONENT or a job for good.
+    """Permanently remove APP, a COMPONENT or a job.
 
-    The command says what will go, and asks. It refuses while a worker declares the target.
+    The command lists what it will remove and asks for confirmation. It refuses while a worker declares the target.
     """
     from quorate.app.admin.removal import open_removal
 

@@ -19,13 +19,13 @@ from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument
 
-if TYPE_CHECKING:  # the framework needs packages that the other commands do not need
+if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.transfer import Place, Progress, Transfer
 
 __all__ = ["TRANSFER_COMMANDS"]
 
 REPORT_SECONDS: Final = 5.0
-"""The time between lines of progress in a pipe."""
+"""The interval between progress lines when standard error is not a terminal."""
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ def _parse_slots(ctx: click.Context, param: click.Parameter, values: tuple[str, 
 
 slots_option = click.option(
     "--slots", multiple=True, metavar="COMPONENT=N", callback=_parse_slots,
-    help="Give a sharded component another number of slots. Can be repeated.",
+    help="Change the number of slots of a sharded component. Can be repeated.",
 )  # fmt: skip
 replace_option = click.option("--replace", is_flag=True, help="Discard the state that APP has in the target.")
 
@@ -97,7 +97,7 @@ def migrate(
 ) -> None:  # fmt: skip
     """Change the store, cluster or slots of APP.
 
-    APP must be stopped. Its state is copied and verified, and the former store keeps its rows. Repeat the command if
+    APP must be stopped. Its state is copied and verified, and the old store keeps its rows. Repeat the command if
     it is interrupted.
     """
     from quorate.app.admin.transfer import Place
@@ -124,9 +124,9 @@ def migrate(
 @click.option("--replace", is_flag=True, help="Abandon another store that APP has used in this cluster.")
 @client_options
 def adopt(name: str, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
-    """Hand the database of APP to this cluster.
+    """Bind the database of APP to this cluster.
 
-    Use it after the former cluster was lost or replaced. Stop the workers of that cluster first: the database refuses
+    Use it after the previous cluster was lost or replaced. Stop the workers of that cluster first: the database refuses
     them afterwards. Nothing is copied.
     """
     _run(lambda transfer, target: transfer.adopt(target), name, url, store, timeout, {}, replace)

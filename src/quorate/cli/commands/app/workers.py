@@ -1,7 +1,4 @@
-"""The processes of ``quorate app run``: a worker, and a supervisor of several workers.
-
-This file also imports the app from its module. _app_run.py has the options of the command.
-"""
+"""The processes of ``quorate app run``: a worker, and a supervisor of several workers."""
 
 from __future__ import annotations
 
@@ -27,20 +24,20 @@ from quorate.engine.python import python_module
 from quorate.errors import CallFailed, ConfigError
 from quorate.node.health import Health
 
-__all__ = ["Settings", "run_worker", "supervise", "worker_command"]
+__all__ = ["WorkerSettings", "run_worker", "supervise", "worker_command"]
 
 POLL_SECONDS: Final = 0.2
 """Seconds between checks of workers and files."""
 STOP_SECONDS: Final = 40.0
 """The time that a worker has to hand over its keys. The worker itself gives up after 30 seconds."""
 EXIT_USAGE: Final = 2
-"""The exit code of a worker that would fail again, until its module, its app or an option changes."""
+"""The exit code of a worker that will keep failing until its code or an option changes."""
 
 _log = logging.getLogger("quorate.cli")
 
 
 @dataclass(frozen=True)
-class Settings:
+class WorkerSettings:
     """The settings of a worker."""
 
     target: str
@@ -54,19 +51,19 @@ class Settings:
     log_level: str = "info"
     log_format: str = "text"
 
-    def numbered(self, number: int) -> Settings:
+    def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
-        changed = dict(vars(self))
+        fields = dict(vars(self))
         if self.name:
-            changed["name"] = f"{self.name}-{number + 1}"
+            fields["name"] = f"{self.name}-{number + 1}"
         if self.listen is not None:
             host, _, port = self.listen.rpartition(":")
             if port.isdecimal() and int(port):
-                changed["listen"] = f"{host}:{int(port) + number}"
-        return Settings(**changed)
+                fields["listen"] = f"{host}:{int(port) + number}"
+        return WorkerSettings(**fields)
 
 
-def run_worker(settings: Settings) -> None:
+def run_worker(settings: WorkerSettings) -> None:
     """Run a worker until SIGTERM or SIGINT, then hand over its keys."""
     app = load(settings.target)
     # After the import, so that this does nothing if the program configures logging itself.
@@ -76,7 +73,7 @@ def run_worker(settings: Settings) -> None:
             app.enable_metrics()
     try:
         _run(_work(app, settings))
-    except CallFailed as error:  # of a lifespan
+    except CallFailed as error:  # a lifespan hook failed
         _log.error("%s", error, exc_info=error.__cause__)
         raise SystemExit(1) from None
 
@@ -88,14 +85,14 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
     module.run(main)
 
 
-async def _work(app: App, settings: Settings) -> None:
-    with contextlib.suppress(asyncio.CancelledError), _cancelled_by_signals(), contextlib.ExitStack() as stack:
+async def _work(app: App, settings: WorkerSettings) -> None:
+    with contextlib.suppress(asyncio.CancelledError), _cancel_on_signal(), contextlib.ExitStack() as stack:
         running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
             labels=settings.labels,
         )  # fmt: skip
         if settings.http is not None:
-            _announce(stack.enter_context(worker_server(settings.http, running)))
+            _log_address(stack.enter_context(worker_server(settings.http, running)))
         async with running:
             _log.info("worker started", extra={"fields": {"app": app.name, "worker": running.name, "pid": os.getpid()}})
             try:
@@ -104,37 +101,37 @@ async def _work(app: App, settings: Settings) -> None:
                 _log.info("worker stopping", extra={"fields": {"app": app.name, "worker": running.name}})
 
 
-def _announce(server: Health) -> None:
+def _log_address(server: Health) -> None:
     if not server.address.startswith("unix:"):  # the system may have chosen the port
         _log.info("serving HTTP", extra={"fields": {"address": server.address}})
 
 
 @contextlib.contextmanager
-def _cancelled_by_signals() -> Iterator[None]:
-    """Cancel the current task by the first SIGTERM or SIGINT.
+def _cancel_on_signal() -> Iterator[None]:
+    """Cancel the current task on the first SIGTERM or SIGINT.
 
-    Ctrl-C reaches a worker twice, from the terminal and from the process that started it, so a later SIGTERM changes
-    nothing. A later SIGINT ends the process at once.
+    Ctrl-C reaches a worker twice, from the terminal and from the process that started it, so a later SIGTERM is
+    ignored. A later SIGINT exits immediately.
     """
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None, "runs as a coroutine"
-    is_leaving = False
+    is_stopping = False
 
-    def leave(number: int) -> None:
-        nonlocal is_leaving
-        if not is_leaving:
-            is_leaving = True
+    def stop(number: int) -> None:
+        nonlocal is_stopping
+        if not is_stopping:
+            is_stopping = True
             task.cancel()
         elif number == signal.SIGINT:
             os._exit(128 + signal.SIGINT)
 
-    for each in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(each, leave, each)
-    yield  # the handlers stay until the loop ends, so that no signal interrupts the end
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop, number)
+    yield  # the handlers stay until the loop ends, so that no signal interrupts the shutdown
 
 
-def worker_command(settings: Settings, *more: str) -> list[str]:
-    """Return the command that starts ``quorate app run`` with these settings. It ends with this process."""
+def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
+    """Return the command that starts ``quorate app run`` with these settings. It dies with this process."""
     options = {
         "--url": settings.url,
         "--name": settings.name or None,
@@ -147,7 +144,7 @@ def worker_command(settings: Settings, *more: str) -> list[str]:
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--label={label}" for label in settings.labels]
-    return [*python_module("quorate"), "app", "run", *words, *more, f"--parent={os.getpid()}", "--", settings.target]
+    return [*python_module("quorate"), "app", "run", *words, *extra, f"--parent={os.getpid()}", "--", settings.target]
 
 
 class _Worker(Child):
@@ -155,7 +152,7 @@ class _Worker(Child):
 
     restart_seconds = 1.0
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: WorkerSettings) -> None:
         self._command: Final = worker_command(settings)
         super().__init__()
 
@@ -170,23 +167,23 @@ class _Worker(Child):
         return True
 
 
-def supervise(settings: Settings, count: int, *, reload: bool) -> int:
+def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
     """Keep ``count`` workers running until SIGTERM or SIGINT; return the exit code.
 
-    A worker that was called wrongly ends all of them. With ``reload`` all workers are started again when a Python file
-    below the current directory changes.
+    If one worker exits with a usage error, all of them stop. With ``reload``, the supervisor keeps running instead, and
+    restarts all workers when a Python file under the current directory changes.
     """
     with Signals() as signals, contextlib.ExitStack() as stack:
         numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
         if settings.http is not None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))
             paths = [f"{folder}/{number}" for number in range(count)]
-            numbered = [replace(own, http=f"unix:{path}") for own, path in zip(numbered, paths, strict=True)]
-            _announce(stack.enter_context(supervisor_server(settings.http, paths)))
+            numbered = [replace(worker, http=f"unix:{path}") for worker, path in zip(numbered, paths, strict=True)]
+            _log_address(stack.enter_context(supervisor_server(settings.http, paths)))
         changes = stack.enter_context(contextlib.closing(watch_files(POLL_SECONDS)))
         if reload:
             next(changes)  # watch before the workers read the files
-        workers = [_Worker(own) for own in numbered]
+        workers = [_Worker(worker) for worker in numbered]
         try:
             while not signals.wait(POLL_SECONDS):
                 if reload and (changed := next(changes)):

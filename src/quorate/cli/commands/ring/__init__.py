@@ -1,7 +1,4 @@
-"""``quorate ring``: consistent hashing from the command line.
-
-Shows what :mod:`quorate.ring` computes and computes nothing of it by itself.
-"""
+"""``quorate ring``: consistent hashing from the command line. All placement is computed by :mod:`quorate.ring`."""
 
 from __future__ import annotations
 
@@ -10,16 +7,16 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.ring import picture as _ring_picture
 from quorate.cli.commands.ring.members import NOTATION, parse_members
-from quorate.cli.inputs.options import json_option
+from quorate.cli.commands.ring.picture import CIRCLE, color_of, letter_of, svg, terminal_lines
+from quorate.cli.inputs.options import combine, json_option
 from quorate.cli.inputs.text import read_lines
 from quorate.cli.output.formats import percent, print_json
 from quorate.cli.output.tables import bar, console, is_terminal, table
@@ -32,90 +29,53 @@ if TYPE_CHECKING:
 
 __all__ = ["ring"]
 
-CIRCLE = 1 << 64
-
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 @click.group()
 def ring() -> None:
     """Show which node owns which key, and what moves.
 
     \b
-    A node is written NAME, NAME:WEIGHT or NAME:WEIGHT@ZONE, for example
+    Write a node as NAME, NAME:WEIGHT or NAME:WEIGHT@ZONE, for example
       n1   n3:2   n3:0.5@eu   10.0.0.7:11211:1  (a name with a port needs its weight)
     The node - stands for a list on standard input.
     """
 
 
-def ring_options(command: F) -> F:
-    """The options that say which ring is meant, beside its nodes."""
-    for option in (
-        click.option("--json", "as_json", is_flag=True, help="Print JSON for programs."),
-        click.option(
-            "--seed", type=click.IntRange(0, CIRCLE - 1), default=0, show_default=True, help="Seed of the hash."
-        ),
-        click.option(
-            "--vnodes",
-            type=click.IntRange(1, RING_VNODES_MAX),
-            default=160,
-            show_default=True,
-            help="Points on the ring of a node with weight 1.",
-        ),
-    ):
-        command = option(command)
-    return command
+ring_options = combine(
+    click.option(
+        "--vnodes", type=click.IntRange(1, RING_VNODES_MAX), default=160, show_default=True,
+        help="Points on the ring for a node with weight 1.",
+    ),
+    click.option("--seed", type=click.IntRange(0, CIRCLE - 1), default=0, show_default=True, help="Seed of the hash."),
+    json_option,
+)  # fmt: skip
 
 
-def nodes_option(command: F) -> F:
-    return click.option(
-        "-n",
-        "--nodes",
-        "nodes",
-        multiple=True,
-        required=True,
-        envvar="QUORATE_RING_NODES",
-        metavar="NODES",
-        help=f"Nodes, separated by spaces or commas: {NOTATION}. Can be repeated. [env: QUORATE_RING_NODES]",
-    )(command)
-
-
-def make(members: list[Member], vnodes: int, seed: int) -> Ring:
-    """The ring that the options ask for. An empty one owns nothing that could be shown, so it is a mistake here."""
+def build_ring(members: list[Member], vnodes: int, seed: int) -> Ring:
+    """Return the ring of these members. An empty ring has nothing to show, so it is an error here."""
     if not members:
         raise InvalidArgument(f"no nodes given; write one or more as {NOTATION}")
     return Ring(members, vnodes=vnodes, seed=seed)
 
 
-def weights_of(members: Iterable[Member]) -> dict[str, float]:
-    return {member.name: member.weight for member in members}
-
-
-def number(value: float) -> str:
-    return f"{value:g}"
-
-
 def modulo_moves(before: int, after: int) -> float:
-    """The part of all keys for which ``hash % before`` and ``hash % after`` differ."""
+    """Return the fraction of keys for which ``hash % before`` and ``hash % after`` differ."""
     return 1.0 - min(before, after) / math.lcm(before, after) if before and after else 1.0
-
-
-# ---------------------------------------------------------------------------------------------------------------------
 
 
 @ring.command()
 @click.argument("nodes", nargs=-1, required=True)
 @ring_options
 def share(nodes: tuple[str, ...], vnodes: int, seed: int, as_json: bool) -> None:
-    """Show how much of the key space each of NODES owns, exactly.
+    """Show the exact share of the key space that each of NODES owns.
 
     \b
       quorate ring share n1 n2 n3:2
     """
     members = parse_members(nodes)
-    made = make(members, vnodes, seed)
-    shares = made.share()
-    weights = weights_of(members)
+    hash_ring = build_ring(members, vnodes, seed)
+    shares = hash_ring.share()
+    weights = {member.name: member.weight for member in members}
     total = math.fsum(weights.values())
     rows = [
         {
@@ -128,14 +88,14 @@ def share(nodes: tuple[str, ...], vnodes: int, seed: int, as_json: bool) -> None
         for name in weights
     ]
     peak = max(row["load"] for row in rows)  # type: ignore[type-var]
-    points = len(made.points())
+    points = len(hash_ring.points())
     if as_json:
         print_json(
             {
                 "vnodes": vnodes,
                 "seed": seed,
                 "points": points,
-                "fingerprint": f"{made.fingerprint:016x}",
+                "fingerprint": f"{hash_ring.fingerprint:016x}",
                 "peak_over_ideal": peak,
                 "nodes": rows,
             }
@@ -144,33 +104,33 @@ def share(nodes: tuple[str, ...], vnodes: int, seed: int, as_json: bool) -> None
     from rich.text import Text
 
     out = console()
-    shown = table(out, "node", "weight", "share", "ideal", "load", *([""] if out.is_terminal else []))
+    listing = table(out, "node", "weight", "share", "ideal", "load", *([""] if out.is_terminal else []))
     if out.is_terminal:
-        shown.columns[-1].justify = "left"
-    most = max(shares.values())
+        listing.columns[-1].justify = "left"
+    largest = max(shares.values())
     for index, name in enumerate(weights):
         cells: list[str | Text] = [
-            Text(visible(name)),  # and never as markup: a name may have brackets
-            number(weights[name]),
+            Text(visible(name)),  # not markup, because a name may contain brackets
+            f"{weights[name]:g}",
             percent(shares[name]),
             percent(weights[name] / total),
             f"{shares[name] * total / weights[name]:.3f}×",
         ]
         if out.is_terminal:
-            cells.append(Text(bar(shares[name], most), _ring_picture.color_of(index)))
-        shown.add_row(*cells)
-    out.print(shown)
-    nodes_said = "1 node" if len(weights) == 1 else f"{len(weights)} nodes"
-    out.print(f"{nodes_said}, {points:,} points; the fullest node has {peak:.3f}× its ideal share")
-    out.print(f"fingerprint {made.fingerprint:016x}")
-
-
-# ---------------------------------------------------------------------------------------------------------------------
+            cells.append(Text(bar(shares[name], largest), color_of(index)))
+        listing.add_row(*cells)
+    out.print(listing)
+    node_count = "1 node" if len(weights) == 1 else f"{len(weights)} nodes"
+    out.print(f"{node_count}, {points:,} points; the fullest node has {peak:.3f}× its ideal share")
+    out.print(f"fingerprint {hash_ring.fingerprint:016x}")
 
 
 @ring.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
-@nodes_option
+@click.option(
+    "-n", "--nodes", "nodes", multiple=True, required=True, envvar="QUORATE_RING_NODES", metavar="NODES",
+    help=f"Nodes, separated by spaces or commas: {NOTATION}. Can be repeated. [env: QUORATE_RING_NODES]",
+)  # fmt: skip
 @click.option(
     "-c", "--count", type=click.IntRange(1), default=1, show_default=True, help="Number of nodes for each key."
 )
@@ -187,38 +147,38 @@ def where(
     seed: int,
     as_json: bool,
 ) -> None:
-    """Show on which node each KEY lies. Without a KEY, or for the KEY -, keys are read from standard input, one a line.
+    """Show which node owns each KEY.
 
-    With --json each key gives one line that is a JSON object.
+    If KEY is omitted or is -, keys are read from standard input, one per line. --json prints one object per key.
 
     \b
       quorate ring where --nodes "n1 n2 n3:2" user:1 user:2
       find /etc -type f | quorate ring where -n n1,n2,n3 --tally
     """
-    if (not keys or "-" in keys) and any(each.strip() == "-" for each in nodes):
+    if (not keys or "-" in keys) and any(node.strip() == "-" for node in nodes):
         raise click.UsageError('cannot read both nodes and keys from standard input; pass the nodes as --nodes "$(…)"')
     if (not keys or "-" in keys) and sys.stdin is None:
         raise click.UsageError("no KEY given, and standard input is closed; name keys or pipe them in")
     if not keys and sys.stdin.isatty():
         raise click.UsageError("no KEY given, and standard input is a terminal; name keys or pipe them in")
-    made = make(parse_members(nodes), vnodes, seed)
-    if len(made) < count:
-        raise InvalidArgument(f"invalid --count {count}: the ring has only {len(made)} nodes")
-    colors = {name: _ring_picture.color_of(index) for index, name in enumerate(made)}
-    totals: Counter[str] = Counter(dict.fromkeys(made, 0))
+    hash_ring = build_ring(parse_members(nodes), vnodes, seed)
+    if len(hash_ring) < count:
+        raise InvalidArgument(f"invalid --count {count}: the ring has only {len(hash_ring)} nodes")
+    colors = {name: color_of(index) for index, name in enumerate(hash_ring)}
+    totals: Counter[str] = Counter(dict.fromkeys(hash_ring, 0))
     terminal = console() if is_terminal() and not as_json else None
 
-    for batch in batches(keys):
+    for batch in key_batches(keys):
         if count == 1 and not zones:
-            found: list[list[str]] = [[name] for name in made.node_many(batch)]
+            owners: list[list[str]] = [[name] for name in hash_ring.node_many(batch)]
         else:
-            found = [list(made.nodes(key, count, zones=zones)) for key in batch]
+            owners = [list(hash_ring.nodes(key, count, zones=zones)) for key in batch]
         if tally:
-            for names in found:
+            for names in owners:
                 totals.update(names)
             continue
         lines = []
-        for key, names in zip(batch, found, strict=True):
+        for key, names in zip(batch, owners, strict=True):
             text = key.decode("utf-8", "backslashreplace")
             if as_json:
                 lines.append(json.dumps({"key": text, "nodes": names}, ensure_ascii=False))
@@ -230,46 +190,46 @@ def where(
             click.echo("\n".join(lines))
 
     if tally:
-        whole = sum(totals.values())
+        total = sum(totals.values())
         if as_json:
-            print_json({"keys": whole, "nodes": dict(totals)})
+            print_json({"keys": total, "nodes": dict(totals)})
             return
         from rich.text import Text
 
         out = console()
-        shown = table(out, "node", "keys", "part")
-        for name, found_keys in totals.items():
-            shown.add_row(
-                Text(visible(name), colors[name]), f"{found_keys}", percent(found_keys / whole if whole else 0.0)
+        listing = table(out, "node", "keys", "part")
+        for name, key_count in totals.items():
+            listing.add_row(
+                Text(visible(name), colors[name]), f"{key_count}", percent(key_count / total if total else 0.0)
             )
-        out.print(shown)
+        out.print(listing)
 
 
-def _print_nodes(to: Console, key: str, nodes: Iterable[tuple[str, str]]) -> None:
+def _print_nodes(out: Console, key: str, nodes: Iterable[tuple[str, str]]) -> None:
     """Print a key and its nodes, each in its color."""
     from rich.text import Text
 
     line = Text(visible(key) + "  ")
     for name, color in nodes:
         line.append(f" {visible(name)}", color)
-    to.print(line, soft_wrap=True)
+    out.print(line, soft_wrap=True)
 
 
-def batches(arguments: tuple[str, ...]) -> Iterator[list[bytes]]:
-    """The keys as bytes: arguments as the shell gave them, and lines of standard input as they come."""
+def key_batches(arguments: tuple[str, ...]) -> Iterator[list[bytes]]:
+    """Yield the keys as bytes: the arguments unchanged, and the lines of standard input as they arrive."""
     for argument in arguments or ("-",):
         if argument != "-":
             yield [os.fsencode(argument)]
             continue
-        noted = False
+        has_warned = False
         for batch in read_lines(sys.stdin.buffer.read1, "standard input"):  # type: ignore[union-attr]
-            if not noted:
-                noted = any(map(_note, batch))
+            if not has_warned:
+                has_warned = any(map(_warn_if_surprising, batch))
             yield batch
 
 
-def _note(key: bytes) -> bool:
-    """Tells of a key that another program would read differently. Returns whether it is one."""
+def _warn_if_surprising(key: bytes) -> bool:
+    """Warn about a key that another program would read differently. Return whether there was a warning."""
     if key == key.strip() and key.isascii():
         return False
     text = visible(key.decode("utf-8", "backslashreplace"))
@@ -282,16 +242,13 @@ def _note(key: bytes) -> bool:
     return True
 
 
-# ---------------------------------------------------------------------------------------------------------------------
-
-
 @ring.command()
 @click.option("--before", multiple=True, required=True, metavar="NODES", help="The nodes before the change.")
 @click.option("--after", multiple=True, required=True, metavar="NODES", help="The nodes after the change.")
 @click.option("--ranges", is_flag=True, help="List every range of hashes that moves.")
 @ring_options
 def diff(before: tuple[str, ...], after: tuple[str, ...], ranges: bool, vnodes: int, seed: int, as_json: bool) -> None:
-    """Show what moves, from where to where, when the nodes change.
+    """Show which keys move between which nodes when the ring changes.
 
     \b
       quorate ring diff --before "n1 n2 n3" --after "n1 n2 n3 n4"
@@ -301,20 +258,20 @@ def diff(before: tuple[str, ...], after: tuple[str, ...], ranges: bool, vnodes: 
     for option, members in zip(("--before", "--after"), sides, strict=True):
         if not members:
             raise InvalidArgument(f"{option} contains no nodes")
-    old, new = (make(members, vnodes, seed) for members in sides)
+    old, new = (build_ring(members, vnodes, seed) for members in sides)
     for name in set(new) - set(old):
-        if alike := next((other for other in set(old) - set(new) if other.casefold() == name.casefold()), None):
+        if similar := next((other for other in set(old) - set(new) if other.casefold() == name.casefold()), None):
             click.echo(
-                f"note: {visible(alike)} and {visible(name)} are different nodes, because names are case-sensitive",
+                f"note: {visible(similar)} and {visible(name)} are different nodes, because names are case-sensitive",
                 err=True,
             )
     moves = old.diff(new)
     flows: Counter[tuple[str, str]] = Counter()
-    pieces: Counter[tuple[str, str]] = Counter()
+    range_counts: Counter[tuple[str, str]] = Counter()
     for start, end, source, target in moves:
         # No name is None here, because neither ring is empty.
         flows[str(source), str(target)] += end - start
-        pieces[str(source), str(target)] += 1
+        range_counts[str(source), str(target)] += 1
     moved = sum(flows.values()) / CIRCLE
     shares = (old.share(), new.share())
     least = math.fsum(max(0.0, shares[1][name] - shares[0].get(name, 0.0)) for name in shares[1])
@@ -325,7 +282,7 @@ def diff(before: tuple[str, ...], after: tuple[str, ...], ranges: bool, vnodes: 
             "least_possible": least,
             "modulo_would_move": modulo,
             "flows": [
-                {"source": source, "target": target, "part": part / CIRCLE, "ranges": pieces[source, target]}
+                {"source": source, "target": target, "part": part / CIRCLE, "ranges": range_counts[source, target]}
                 for (source, target), part in flows.most_common()
             ],
         }
@@ -345,32 +302,29 @@ def diff(before: tuple[str, ...], after: tuple[str, ...], ranges: bool, vnodes: 
 
     out = console()
     names = list(dict.fromkeys([*old, *new]))
-    colors = {name: _ring_picture.color_of(index) for index, name in enumerate(names)}
+    colors = {name: color_of(index) for index, name in enumerate(names)}
     if flows:
-        shown = table(out, "from", "to", "share of all keys", "ranges", left=2)
+        listing = table(out, "from", "to", "share of all keys", "ranges", left=2)
         for (source, target), part in flows.most_common():
-            shown.add_row(
+            listing.add_row(
                 Text(visible(source), colors[source]),
                 Text(visible(target), colors[target]),
                 percent(part / CIRCLE),
-                f"{pieces[source, target]}",
+                f"{range_counts[source, target]}",
             )
-        out.print(shown)
+        out.print(listing)
     if ranges and moves:
-        shown = table(out, "first hash", "end (excluded)", "from", "to", left=4)
+        listing = table(out, "first hash", "end (excluded)", "from", "to", left=4)
         for start, end, source, target in moves:
             ends = (Text(visible(str(name)), colors[str(name)]) for name in (source, target))
-            shown.add_row(f"{start:#018x}", f"{end:#018x}", *ends)
-        out.print(shown)
+            listing.add_row(f"{start:#018x}", f"{end:#018x}", *ends)
+        out.print(listing)
     for fraction, text in (
         (moved, "of all keys move"),
         (least, "is the minimum for these shares"),
         (modulo, "would move with hash % n"),
     ):
         out.print(f"{percent(fraction):>8} {text}")
-
-
-# ---------------------------------------------------------------------------------------------------------------------
 
 
 @ring.command()
@@ -392,10 +346,10 @@ def draw(
     seed: int,
     as_json: bool,
 ) -> None:
-    """Draw the ring of NODES: in the terminal, or as SVG.
+    """Draw the ring of NODES in the terminal or as SVG.
 
-    Each node has one colour (or letter); its arcs lie where its points put them. Few --vnodes show single arcs, many
-    show how the arcs mix, which is what makes the shares even.
+    Each node has one color or letter. A small --vnodes shows individual arcs. A large one shows how the arcs
+    interleave, which evens out the shares.
 
     \b
       quorate ring draw n1 n2 n3 --vnodes 4 --key alice --key bob
@@ -403,29 +357,32 @@ def draw(
     """
     if len(keys) > 9:
         raise InvalidArgument(f"too many keys: {len(keys)}, at most 9 can be told apart in the picture")
-    made = make(parse_members(nodes), vnodes, seed)
-    names = list(made)
-    shares = made.share()
-    points = made.points()
-    hashes = {key: made.hash(key) for key in keys}
+    hash_ring = build_ring(parse_members(nodes), vnodes, seed)
+    names = list(hash_ring)
+    shares = hash_ring.share()
+    points = hash_ring.points()
+    hashes = {key: hash_ring.hash(key) for key in keys}
     if as_json:
         print_json(
             {
                 "nodes": [{"node": name, "share": shares[name]} for name in names],
                 "points": [{"hash": f"{point:#018x}", "node": name} for point, name in points],
-                "keys": [{"key": key, "hash": f"{at:#018x}", "node": made[key]} for key, at in hashes.items()],
+                "keys": [
+                    {"key": key, "hash": f"{position:#018x}", "node": hash_ring[key]}
+                    for key, position in hashes.items()
+                ],
             }
         )
         return
     if file is not None:
-        picture = _ring_picture.svg(
+        picture = svg(
             points,
             names,
             labels=[visible(f"{name}  {percent(shares[name])}") for name in names],
             title=visible(
                 f"Hash ring of {', '.join(names[:12])}{' …' if len(names) > 12 else ''}, {len(points)} points"
             ),
-            keys={visible(f"{key} → {made[key]}"): at for key, at in hashes.items()},
+            keys={visible(f"{key} → {hash_ring[key]}"): position for key, position in hashes.items()},
         )
         if str(file) == "-":
             click.echo(picture, nl=False)
@@ -439,11 +396,11 @@ def draw(
 
     out = console()
     colored = out.is_terminal and out.color_system is not None and not out.no_color
-    marks = {str(index): at for index, at in enumerate(hashes.values(), 1)}
+    marks = {str(index): position for index, position in enumerate(hashes.values(), 1)}
     legend = [Text()]
     for index, name in enumerate(names):
-        sign = "██" if colored else f"{_ring_picture.letter_of(index)} "
-        line = Text(f"{sign} ", _ring_picture.color_of(index))
+        sign = "██" if colored else f"{letter_of(index)} "
+        line = Text(f"{sign} ", color_of(index))
         line.append(f"{visible(name)}  ", "default")
         line.append(percent(shares[name]), "default")
         legend.append(line)
@@ -452,18 +409,15 @@ def draw(
     for mark, key in zip(marks, hashes, strict=True):
         line = Text(f"{mark}  ", "bold")
         line.append(f"{visible(key)} → ")
-        line.append(visible(made[key]), _ring_picture.color_of(names.index(made[key])))
+        line.append(visible(hash_ring[key]), color_of(names.index(hash_ring[key])))
         legend.append(line)
-    drawn = _ring_picture.picture(points, names, rows=rows, color=colored, marks=marks)
-    for row in range(max(len(drawn), len(legend))):
-        line = drawn[row] if row < len(drawn) else Text(" " * (rows * 2))
+    ring_lines = terminal_lines(points, names, rows=rows, color=colored, marks=marks)
+    for row in range(max(len(ring_lines), len(legend))):
+        line = ring_lines[row] if row < len(ring_lines) else Text(" " * (rows * 2))
         if row < len(legend):
             line = line + Text("   ") + legend[row]
         line.rstrip()
         out.print(line, no_wrap=True, crop=True)
-
-
-# ---------------------------------------------------------------------------------------------------------------------
 
 
 @ring.command()
@@ -477,11 +431,11 @@ def draw(
 @click.option("--vnodes", type=click.IntRange(1, RING_VNODES_MAX), default=160, show_default=True)
 @json_option
 def demo(file: Path | None, count: int, vnodes: int, as_json: bool) -> None:
-    """Show balance and movement on real keys of this machine.
+    """Show balance and movement with real keys from this machine.
 
-    Counts how even a ring is, and what moves when a node leaves or joins, beside what hash % n would move.
-    Takes the words of this machine's dictionary, or else the names of its files.
+    Measures how evenly a ring spreads keys and how many move when a node leaves or joins, compared with hash % n. The
+    keys are the words in the system dictionary, or file names if there is none.
     """
-    from quorate.cli.commands.ring import comparison as _ring_demo
+    from quorate.cli.commands.ring import comparison
 
-    _ring_demo.run(file, count=count, vnodes=vnodes, as_json=as_json)
+    comparison.run(file, count=count, vnodes=vnodes, as_json=as_json)

@@ -21,9 +21,9 @@ __all__ = ["NOTATION", "parse_member", "parse_members"]
 
 NOTATION: Final = "NAME, NAME:WEIGHT or NAME:WEIGHT@ZONE"
 PORT_AFTER_HOST: Final = 20
-"""After an address or a name with a dot, an integer from here on may be a port. No service uses a lower one."""
+"""After an address or a name with a dot, an integer this large may be a port. No service uses a lower one."""
 PORT_AFTER_ANY: Final = 1000
-"""After any name, an integer from here on may be a port."""
+"""After any name, an integer this large may be a port."""
 
 
 def parse_member(text: str) -> Member:
@@ -75,32 +75,32 @@ def _is_host(text: str) -> bool:
 
 
 def parse_members(texts: Iterable[str]) -> list[Member]:
-    """Parse members from texts with one or more each. ``-`` means standard input."""
+    """Parse members from texts that each hold one or more. ``-`` means standard input."""
     texts = list(texts)
     if any(text.strip() == "-" for text in texts):
         if sys.stdin is None:
             raise InvalidArgument("cannot read the list of nodes: standard input is closed; pipe it in")
-        given = decoded(sys.stdin.buffer.read(), "standard input")
-        texts = [given if text.strip() == "-" else text for text in texts]
+        piped = decoded(sys.stdin.buffer.read(), "standard input")
+        texts = [piped if text.strip() == "-" else text for text in texts]
     if "#" in texts:  # the shell has split the lines, so the end of the comment is lost
         raise InvalidArgument('a comment is among the nodes; put the list in quotation marks, as "$(cat FILE)"')
     texts = [without_comments(text) for text in texts]
     for text in texts:
-        if any("\udc80" <= one <= "\udcff" for one in text):
+        if any("\udc80" <= char <= "\udcff" for char in text):
             raise InvalidArgument(f"the list of nodes {text!r} is not valid UTF-8; save its file as UTF-8")
         if comma := re.search(r"\S+:\d+,\d+(?![^\s,;])", text):
             raise InvalidArgument(
                 f"{comma[0]!r} has a comma in its weight; write {comma[0].replace(',', '.')!r}, or put a space "
                 "after the comma if another node follows"
             )
-    found = [word for text in texts for word in words(text)]
-    for word in found:
+    nodes = [word for text in texts for word in words(text)]
+    for word in nodes:
         if word in ("-", "*", "//", "--", "=", "|") or re.fullmatch(r"\[[^\]]*|[^\[]*\]|\(.*", word):
             raise InvalidArgument(
                 f"{word!r} does not look like a node; list only nodes, as {NOTATION}, and begin comments with #"
             )
-    if len(found) == 1 and os.path.isfile(found[0]):
+    if len(nodes) == 1 and os.path.isfile(nodes[0]):
         raise InvalidArgument(
-            f'{found[0]!r} is a file, not a list of nodes; write "$(cat {found[0]})", or {found[0]}:1 if it is a node'
+            f'{nodes[0]!r} is a file, not a list of nodes; write "$(cat {nodes[0]})", or {nodes[0]}:1 if it is a node'
         )
-    return [parse_member(word) for word in found]
+    return [parse_member(word) for word in nodes]

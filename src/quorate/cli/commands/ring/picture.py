@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from rich.text import Text
 
-__all__ = ["PALETTE", "color_of", "letter_of", "picture", "svg"]
+__all__ = ["CIRCLE", "color_of", "letter_of", "svg", "terminal_lines"]
 
 CIRCLE: Final = 1 << 64
 PALETTE: Final = (
@@ -31,12 +31,12 @@ PALETTE: Final = (
 )
 """Ten colors that differ on light and dark backgrounds. They repeat for more nodes."""
 LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-INNER: Final = 0.62
-"""The radius of the hole, as a share of the outer radius."""
-LEVEL: Final = 'dy="0.35em"'
+INNER_RADIUS: Final = 0.62
+"""The radius of the hole, as a fraction of the outer radius."""
+CENTERED: Final = 'dy="0.35em"'
 """Centers a text vertically at its y. Some programs do not support dominant-baseline."""
 SVG_ARCS_MAX: Final = 4096
-"""The most arcs in an SVG. Larger rings are sampled, because thinner arcs are invisible and the file would be huge."""
+"""Rings with more arcs are sampled, because thinner arcs are invisible and the file would be huge."""
 
 
 def color_of(index: int) -> str:
@@ -62,7 +62,7 @@ class Circle:
         return self.owners[at % len(self.owners)]
 
     def arcs(self) -> list[tuple[float, float, int]]:
-        """Return ``(begin, end, node)`` in turns, clockwise from the top. Adjacent arcs of one owner are joined."""
+        """Return ``(start, end, node)`` in turns, clockwise from the top. Adjacent arcs of one owner are joined."""
         if len(self.points) > SVG_ARCS_MAX:
             ends = [(step + 1) / SVG_ARCS_MAX for step in range(SVG_ARCS_MAX)]
             pieces = [(end, self.owner(end - 0.5 / SVG_ARCS_MAX)) for end in ends]
@@ -70,19 +70,19 @@ class Circle:
             pieces = [(point / CIRCLE, owner) for point, owner in zip(self.points, self.owners, strict=True)]
             pieces.append((1.0, self.owners[0]))
         arcs: list[tuple[float, float, int]] = []
-        begin = 0.0
+        start = 0.0
         for end, owner in pieces:
             if arcs and arcs[-1][2] == owner:
                 arcs[-1] = (arcs[-1][0], end, owner)
             else:
-                arcs.append((begin, end, owner))
-            begin = end
+                arcs.append((start, end, owner))
+            start = end
         return arcs
 
 
-def shortened(text: str, most: int = 22) -> str:
+def shortened(text: str, width: int = 22) -> str:
     """Return the text, or its start and end if it does not fit beside the ring."""
-    return text if len(text) <= most else f"{text[: most - 9]}…{text[-8:]}"
+    return text if len(text) <= width else f"{text[: width - 9]}…{text[-8:]}"
 
 
 def turn_at(x: float, y: float) -> float:
@@ -90,7 +90,7 @@ def turn_at(x: float, y: float) -> float:
     return (math.atan2(x, -y) / math.tau) % 1.0
 
 
-def picture(
+def terminal_lines(
     points: Sequence[tuple[int, str]],
     names: Sequence[str],
     *,
@@ -100,8 +100,8 @@ def picture(
 ) -> list[Text]:
     """Return the ring in ``rows`` lines with twice as many columns.
 
-    With colour each character holds two square dots; without, a letter that stands for the node. ``marks`` are
-    characters to put inside the ring, beside the hash that each names.
+    With color, each character holds two square dots. Without it, each character is the letter of a node. ``marks`` maps
+    characters to hashes, and each is drawn inside the ring next to its hash.
     """
     from rich.style import Style
     from rich.text import Text
@@ -112,12 +112,12 @@ def picture(
     def dot(column: float, line: float) -> int | None:
         """Return the node whose arc covers a dot. Lines are half characters."""
         x, y = (column + 0.5) / size * 2 - 1, (line + 0.5) / size * 2 - 1
-        return circle.owner(turn_at(x, y)) if INNER <= math.hypot(x, y) <= 1 else None
+        return circle.owner(turn_at(x, y)) if INNER_RADIUS <= math.hypot(x, y) <= 1 else None
 
     placed: dict[tuple[int, int], str] = {}
     for mark, point in (marks or {}).items():
         angle = point / CIRCLE * math.tau
-        radius = INNER - 2.5 / size
+        radius = INNER_RADIUS - 2.5 / size
         place = (
             min(rows - 1, int((1 - math.cos(angle) * radius) / 2 * rows)),
             int((1 + math.sin(angle) * radius) / 2 * size),
@@ -166,7 +166,7 @@ def svg(
 
     circle = Circle(points, names)
     middle_x, middle, outer = 400.0, 250.0, 190.0  # leaves room for the longest key beside the ring
-    inner = outer * INNER
+    inner = outer * INNER_RADIUS
     height = max(500, 70 + 26 * len(labels))
 
     def place(turn: float, radius: float) -> str:
@@ -180,21 +180,22 @@ def svg(
         "<style>text{fill:#333}.faint{fill:#888}line{stroke:#888}.key{fill:#333;stroke:#fff}"
         "@media(prefers-color-scheme:dark){text{fill:#ddd}.key{fill:#fff;stroke:#333}}</style>",
     ]
-    for begin, end, owner in circle.arcs():
-        if end - begin > 0.999:
+    for start, end, owner in circle.arcs():
+        if end - start > 0.999:
             parts.append(
                 f'<circle cx="{middle_x}" cy="{middle}" r="{(outer + inner) / 2:.2f}" fill="none" '
                 f'stroke="{color_of(owner)}" stroke-width="{outer - inner:.2f}"/>'
             )
             continue
-        big = int(end - begin > 0.5)
+        large_arc = int(end - start > 0.5)
         parts.append(
-            f'<path fill="{color_of(owner)}" d="M{place(begin, outer)} A{outer},{outer} 0 {big} 1 {place(end, outer)} '
-            f'L{place(end, inner)} A{inner:.2f},{inner:.2f} 0 {big} 0 {place(begin, inner)} Z"/>'
+            f'<path fill="{color_of(owner)}" d="M{place(start, outer)} '
+            f"A{outer},{outer} 0 {large_arc} 1 {place(end, outer)} "
+            f'L{place(end, inner)} A{inner:.2f},{inner:.2f} 0 {large_arc} 0 {place(start, inner)} Z"/>'
         )
     for turn, text in ((0.0, "0"), (0.25, "2⁶²"), (0.5, "2⁶³"), (0.75, "3·2⁶²")):
         x, y = place(turn, inner - 26).split(",")
-        parts.append(f'<text class="faint" x="{x}" y="{y}" text-anchor="middle" {LEVEL}>{text}</text>')
+        parts.append(f'<text class="faint" x="{x}" y="{y}" text-anchor="middle" {CENTERED}>{text}</text>')
     for key, point in (keys or {}).items():
         turn = point / CIRCLE
         (x1, y1), (x2, y2) = place(turn, outer).split(","), place(turn, outer + 16).split(",")
@@ -203,13 +204,13 @@ def svg(
         parts += [
             f'<line x1="{x1}" y1="{y1}" x2="{x2}" y2="{y2}"/>',
             f'<circle class="key" cx="{x2}" cy="{y2}" r="4"/>',
-            f'<text x="{x}" y="{y}" text-anchor="{anchor}" {LEVEL}>{escape(shortened(key))}</text>',
+            f'<text x="{x}" y="{y}" text-anchor="{anchor}" {CENTERED}>{escape(shortened(key))}</text>',
         ]
     for number, label in enumerate(labels):
-        y_at = 60 + 26 * number
+        legend_y = 60 + 26 * number
         parts += [
-            f'<rect x="800" y="{y_at - 8}" width="16" height="16" rx="3" fill="{color_of(number)}"/>',
-            f'<text x="826" y="{y_at}" {LEVEL}>{escape(shortened(label, 30))}</text>',
+            f'<rect x="800" y="{legend_y - 8}" width="16" height="16" rx="3" fill="{color_of(number)}"/>',
+            f'<text x="826" y="{legend_y}" {CENTERED}>{escape(shortened(label, 30))}</text>',
         ]
     parts.append("</svg>")
     return "\n".join(parts) + "\n"

@@ -1,6 +1,6 @@
-"""``quorate serve``: one node of a cluster as a process of its own, until it is told to stop.
+"""``quorate serve``: run one node until it gets a signal.
 
-Reads settings, starts the node, tells systemd, HTTP and the log what becomes of it. What a node is, is below.
+This file reads the settings and starts the node and its health server. ``monitor`` has the main loop.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import click
 
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
-from quorate.cli.inputs.settings import MembersOption, PathOption, RaftOption, misspelt, read_file, setting
+from quorate.cli.inputs.settings import MembersParam, PathParam, RaftParam, misspelled_variables, read_file, setting
 from quorate.cli.inputs.text import words
-from quorate.cli.output.logs import begin
+from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.parent import ParentWatch, die_with_parent
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 __all__ = ["serve"]
 
-DESCRIPTORS_SPARE: Final = 1024
-"""Descriptors for all but clients: members, the log, snapshots."""
+SPARE_DESCRIPTORS: Final = 1024
+"""File descriptors for everything except clients: members, the log, and snapshots."""
 
 FILE_SETTINGS: Final = {
     "name": str,
@@ -53,20 +53,20 @@ FILE_SETTINGS: Final = {
 }
 
 
-def _load(ctx: click.Context, param: click.Parameter, value: Path | None) -> None:
+def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None) -> None:
     if value is not None:
         ctx.default_map = {**(ctx.default_map or {}), **read_file(value, FILE_SETTINGS)}
 
 
 @click.command()
 @setting(
-    "--config", type=PathOption(exists=True, dir_okay=False), is_eager=True,
-    expose_value=False, callback=_load, metavar="FILE", help="TOML file with these settings.",
+    "--config", type=PathParam(exists=True, dir_okay=False), is_eager=True,
+    expose_value=False, callback=_load_config, metavar="FILE", help="TOML file with these settings.",
 )  # fmt: skip
 @setting("--name", required=True, help="Name of this node.")
 @setting(
-    "--members", type=MembersOption(), metavar="A=HOST:PORT,…",
-    help="All members at the first start, this node included; the same on each node.  [default: this node alone]",
+    "--members", type=MembersParam(), metavar="A=HOST:PORT,…",
+    help="All members at the first start, including this node; the same on each node.  [default: this node alone]",
 )  # fmt: skip
 @setting(
     "--join", metavar="ADDRESS,…",
@@ -76,23 +76,23 @@ def _load(ctx: click.Context, param: click.Parameter, value: Path | None) -> Non
     "--listen", metavar="ADDRESS",
     help="host:port, [IPv6]:port or unix:/path.  [default: this node's address in --members]",
 )  # fmt: skip
-@setting("--data-dir", type=PathOption(), help="Directory for the data.")
+@setting("--data-dir", type=PathParam(), help="Directory for the data.")
 @setting(
     "--durability", type=click.Choice(["fsync", "memory"], case_sensitive=False), default="fsync",
-    show_default=True, help="memory stores nothing on disk.",
+    show_default=True, help="With memory, nothing is stored on disk.",
 )  # fmt: skip
 @setting(
-    "--secret", type=PathOption(dir_okay=False), metavar="FILE",
-    help="File with the secret of the cluster (quorate secret new FILE), the same on each node.",
+    "--secret", type=PathParam(dir_okay=False), metavar="FILE",
+    help="File with the cluster secret (quorate secret new FILE), the same on each node.",
 )  # fmt: skip
-@setting("--insecure", is_flag=True, help="Accept connections without a secret, also from other hosts.")
+@setting("--insecure", is_flag=True, help="Accept connections without a secret, even from other hosts.")
 @setting(
     "--max-clients", type=click.IntRange(0, 65536), default=4096, show_default=True,
     help="Maximum number of client connections.",
 )  # fmt: skip
 @setting("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics at this address.")
 @setting(
-    "--raft", type=RaftOption(), multiple=True,
+    "--raft", type=RaftParam(), multiple=True,
     help="Raft setting, such as heartbeat_ms=100. Can be repeated.",
 )  # fmt: skip
 @setting(
@@ -129,23 +129,23 @@ def serve(
     """
     if attend is not None:
         die_with_parent(attend[1])
-    log = begin(sys.stderr, level=log_level, form=log_format)
-    for variable, known in misspelt(click.get_current_context().command):
+    log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
+    for variable, known in misspelled_variables(click.get_current_context().command):
         log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
     node = make_node(
         name, members, join, listen=listen, data_dir=data_dir, durability=durability, secret=secret,
         insecure=insecure, max_clients=max_clients, config=RaftConfig(**dict(raft)),
     )  # fmt: skip
-    raise_descriptor_limit(2 * max_clients + DESCRIPTORS_SPARE)  # a client may take two
-    with Signals() as signals, contextlib.ExitStack() as parts:
+    raise_descriptor_limit(2 * max_clients + SPARE_DESCRIPTORS)  # a client may use two
+    with Signals() as signals, contextlib.ExitStack() as stack:
         started = threading.Event()
         if http is not None:
-            # Before the node starts: reading much data may take longer than an orchestrator waits for a sign of life.
-            parts.enter_context(_health(http, node, started))
+            # Start this first, because loading a large store can outlast an orchestrator's liveness probe.
+            stack.enter_context(_health_server(http, node, started))
             if not metrics_available():
                 log.warning("/metrics needs prometheus-client: pip install prometheus-client")
-        with explained(data_dir):
-            parts.enter_context(node)
+        with explaining_os_errors(data_dir):
+            stack.enter_context(node)
         started.set()
         if attend is not None:
             ParentWatch(
@@ -155,13 +155,13 @@ def serve(
     raise SystemExit(code)
 
 
-def _health(address: str, node: NativeNode, started: threading.Event) -> Health:
+def _health_server(address: str, node: NativeNode, started: threading.Event) -> Health:
     def ready(seconds: float) -> None:
         if not started.is_set():
             raise NoQuorum("the node is starting")
         node.wait_ready(timeout=seconds)
 
-    from quorate.node.health import Health  # its HTTP server would take a third of the start of every node
+    from quorate.node.health import Health  # importing an HTTP server adds a third to a node's startup time
 
     return Health(
         address,
@@ -172,12 +172,12 @@ def _health(address: str, node: NativeNode, started: threading.Event) -> Health:
 
 
 def raise_descriptor_limit(wanted: int) -> None:
-    """Let this process open that many files and sockets, as far as the system allows."""
+    """Raise the limit of open files to ``wanted``, or as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and soft < most:
-        with contextlib.suppress(OSError, ValueError):  # some systems allow less than they say
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        with contextlib.suppress(OSError, ValueError):  # some systems allow less than their hard limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 def make_node(
@@ -193,25 +193,27 @@ def make_node(
     max_clients: int,
     config: RaftConfig,
 ) -> NativeNode:
-    """The node that these settings describe. Raises ConfigError that says which setting to change."""
+    """Return the node for these settings, or raise ConfigError that says which setting to change."""
     identity = Identity.of(data_dir)
     if identity is not None and members is not None:
-        join = None  # both are for the first start
+        join = None  # both matter only at the first start
     if join and members is not None:
         raise ConfigError("use either --members (all nodes of a new cluster) or --join (a running cluster), not both")
     if join and listen is None:
         raise ConfigError("--join needs --listen HOST:PORT, where the other members reach this node")
     if join:
-        own, numbered = None if identity is None else identity.node, dict[int, tuple[str, str]]()
+        node_id, numbered = None if identity is None else identity.node, dict[int, tuple[str, str]]()
     else:
-        own, numbered = first_members(name, _named(name, members, listen, is_new=identity is None), identity)
+        node_id, numbered = first_members(
+            name, _members_with_self(name, members, listen, is_new=identity is None), identity
+        )
     if durability == "fsync" and data_dir is None:
         raise ConfigError("no data directory; set --data-dir DIR, or --durability memory to store nothing")
     if durability == "memory" and data_dir is not None:
         raise ConfigError("--data-dir has no effect with --durability memory, which stores nothing; omit one of them")
     return NativeNode(
         name,
-        own,
+        node_id,
         numbered,
         join=words(join or ""),
         data_dir=data_dir,
@@ -224,8 +226,10 @@ def make_node(
     )
 
 
-def _named(name: str, members: Mapping[str, str] | None, listen: str | None, *, is_new: bool) -> Mapping[str, str]:
-    """The members, this node too. After the first start the list may lack it, if it says where it listens."""
+def _members_with_self(
+    name: str, members: Mapping[str, str] | None, listen: str | None, *, is_new: bool
+) -> Mapping[str, str]:
+    """Return the members, including this node. After its first start, --listen can replace its entry in the list."""
     if members is None:
         if listen is None:
             raise ConfigError(
@@ -243,12 +247,12 @@ def _named(name: str, members: Mapping[str, str] | None, listen: str | None, *, 
 
 
 @contextlib.contextmanager
-def explained(data_dir: Path | None) -> Iterator[None]:
-    """An error of the system about the data directory, with what to do about it."""
+def explaining_os_errors(data_dir: Path | None) -> Iterator[None]:
+    """Turn an OS error about the data directory into a ConfigError with advice."""
     try:
         yield
     except OSError as error:
-        where = error.filename or data_dir
+        path = error.filename or data_dir
         advice = {
             errno.EACCES: "make it accessible to the user that runs quorate, or choose another --data-dir",
             errno.EPERM: "make it accessible to the user that runs quorate, or choose another --data-dir",
@@ -259,4 +263,4 @@ def explained(data_dir: Path | None) -> Iterator[None]:
         }.get(error.errno or 0)
         if advice is None:
             raise
-        raise ConfigError(f"{where}: {error.strerror}; {advice}") from error
+        raise ConfigError(f"{path}: {error.strerror}; {advice}") from error

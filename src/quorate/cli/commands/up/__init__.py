@@ -1,4 +1,4 @@
-"""``quorate up``: a cluster on this machine, in the foreground, to look at and to kill nodes of."""
+"""``quorate up``: run a development cluster on this machine, in the foreground."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory
 from quorate.cli.inputs.options import console_option
-from quorate.cli.inputs.settings import PathOption, RaftOption
-from quorate.cli.inputs.trailing_command import RunsCommand
+from quorate.cli.inputs.settings import PathParam, RaftParam
+from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.tables import console, is_terminal
 from quorate.cli.processes.children import shell_exit_code
 from quorate.cli.processes.console import console_process
@@ -28,19 +28,19 @@ from quorate.errors import ConfigError
 __all__ = ["run_cluster", "up"]
 
 
-@click.command(cls=RunsCommand)
+@click.command(cls=TrailingCommand)
 @click.option(
     "--nodes", type=click.IntRange(1, len(NODE_NAMES)), help="Number of nodes.  [default: 3, or as in DIR]", metavar="N"
 )
 @click.option(
-    "--dir", "path", type=PathOption(),
+    "--dir", "path", type=PathParam(),
     help=f"Directory for the data, which later runs reuse.  [default: {DEFAULT_DIRECTORY}; temporary with a COMMAND]",
 )  # fmt: skip
 @click.option(
     "--port", type=click.IntRange(0, 65535), metavar="PORT",
     help="Port of the first node; the others use the next ones.  [default: 7400, or as in DIR; any with a COMMAND]",
 )  # fmt: skip
-@click.option("--raft", type=RaftOption(), multiple=True, help="Raft setting, such as heartbeat_ms=100.")
+@click.option("--raft", type=RaftParam(), multiple=True, help="Raft setting, such as heartbeat_ms=100.")
 @click.option("--json", "as_json", is_flag=True, help="Print events as JSON lines.")
 @console_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -53,10 +53,10 @@ def up(
     with_console: bool,
     command: tuple[str, ...],
 ) -> None:
-    """Run a cluster on this machine until Ctrl-C, or with a COMMAND until that ends.
+    """Run a cluster on this machine until Ctrl-C, or until COMMAND exits.
 
-    Each node is a process of its own. A node that you kill is started again. The nodes stop with this command, and
-    their data stays in DIR.
+    Each node is a separate process, and is restarted if you kill it. The nodes stop with this command, and their data
+    stays in DIR.
 
     COMMAND finds the cluster in QUORATE_URL: `quorate up -- python examples/import_lines.py FILE`.
 
@@ -121,7 +121,7 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
         nodes.poll()
     process = None
     try:
-        with _deferring_signals():  # an interrupt inside of Popen would leave a process that nothing stops
+        with _deferring_signals():  # an interrupt inside Popen would leave a process that nothing stops
             try:
                 process = subprocess.Popen(command, env={**os.environ, "QUORATE_URL": url}, close_fds=False)
             except OSError as error:
