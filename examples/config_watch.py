@@ -1,10 +1,13 @@
-"""Follows the settings of a service: shows what they are, then every change as it comes, also through elections.
+"""Print the settings of a service, then print each change as it happens.
 
-    quorate up                                    # in one terminal
-    python examples/config_watch.py               # in another
-    quorate put config/rate 100                   # in a third, with QUORATE_URL as `quorate up` shows it
+Run these commands in three terminals, in the same directory:
 
-The first read and the watch fit together without a gap: the watch begins behind the revision of the read.
+    quorate up
+    python examples/config_watch.py
+    quorate put config/rate 100
+
+The watch starts at the revision of the initial read, so no change is missed between the two. It also survives leader
+elections: try killing a node.
 """
 
 from __future__ import annotations
@@ -15,33 +18,40 @@ import os
 
 import quorate
 
-HERE = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
-"""What `quorate up` starts if it is told nothing else."""
+# The address of the cluster that `quorate up` starts by default.
+DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
+
+
+def follow(client: quorate.Client, prefix: str, max_changes: int | None) -> None:
+    """Print the keys under a prefix, and then their changes."""
+    settings = client.range(prefix=prefix)
+    for setting in settings:
+        print(f"{text(setting.key)} = {text(setting.value)}", flush=True)
+    print(f"read {len(settings)} setting(s) at revision {settings.revision}; waiting for changes", flush=True)
+
+    with client.watch(prefix, prefix=True, revision=settings.revision) as events:
+        for number, event in enumerate(events, 1):
+            change = f"= {text(event.value)}" if event.kind is quorate.EventKind.PUT else "was deleted"
+            print(f"{text(event.key)} {change}  (revision {event.revision})", flush=True)
+            if number == max_changes:
+                break
+
+
+def text(data: bytes) -> str:
+    """Decode a key or a value. The store holds bytes, which need not be UTF-8."""
+    return data.decode(errors="replace")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--prefix", default="config/")
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL", HERE))
-    parser.add_argument("--count", type=int, help="end after so many changes")
-    options = parser.parse_args()
-    with contextlib.suppress(KeyboardInterrupt), quorate.connect(options.url) as client:
-        known = client.range(prefix=options.prefix)
-        settings = {each.key.decode(): each.value for each in known}
-        for name, value in settings.items():
-            print(f"{name} = {value.decode(errors='replace')}", flush=True)
-        print(f"{len(settings)} settings at revision {known.revision}; waiting for changes", flush=True)
-        with client.watch(options.prefix, prefix=True, revision=known.revision) as changes:
-            for number, change in enumerate(changes, 1):
-                name = change.key.decode()
-                if change.kind is quorate.EventKind.PUT:
-                    settings[name] = change.value
-                    print(f"{name} = {change.value.decode(errors='replace')}  (revision {change.revision})", flush=True)
-                else:
-                    settings.pop(name, None)
-                    print(f"{name} is gone  (revision {change.revision})", flush=True)
-                if number == options.count:
-                    break
+    parser.add_argument("--prefix", default="config/", help="key prefix to watch (default: %(default)s)")
+    parser.add_argument(
+        "--url", default=os.environ.get("QUORATE_URL", DEFAULT_URL), help="cluster URL (default: QUORATE_URL)"
+    )
+    parser.add_argument("--count", type=int, help="exit after this many changes (default: run until Ctrl-C)")
+    args = parser.parse_args()
+    with contextlib.suppress(KeyboardInterrupt), quorate.connect(args.url) as client:
+        follow(client, args.prefix, args.count)
 
 
 if __name__ == "__main__":

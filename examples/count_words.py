@@ -1,12 +1,13 @@
-"""Count the words of files on several processes, kill some of these meanwhile, and check every count.
+"""Count words on several processes, kill some of them along the way, and check that no count is wrong.
 
     python examples/count_words.py README.md docs/guide/*.md
 
-This starts three nodes and three workers, with free ports and a temporary directory. Each word is a component with its
-own count, and each occurrence is a call. During the load, workers and the cluster's leader are killed: others take
-over, and the calls under way are sent again. At the end, every count must equal that of collections.Counter.
+The script starts a temporary cluster of three nodes, and three workers. Each distinct word is a component that stores
+its own count, and each occurrence is one call to that component. While the calls run, the script kills two workers and
+the cluster's leader. The other processes take over, and the interrupted calls are retried. At the end, every count must
+match the result of collections.Counter.
 
-With --url or QUORATE_URL, it uses that cluster and your workers, and kills only workers. Start them first:
+To use your own cluster, pass --url or set QUORATE_URL. The script then kills only workers, which you start first:
 
     quorate app run examples.count_words:app --workers 4
 """
@@ -30,140 +31,153 @@ import quorate
 import quorate.app as q
 from quorate.testing import ProcessCluster
 
-AT_ONCE = 64
-"""Calls under way at a time."""
-TIMEOUT = 60.0
+CONCURRENCY = 64  # calls in flight
+TIMEOUT = 60.0  # seconds for one call, including retries
+
+# The app: this part runs in every worker.
 
 app = q.App("words")
 
 
 @app.sharded(slots=64)
 class Word(q.Component[str]):
-    """The count of one word."""
+    """The count of one word. The word is the component's key."""
 
-    @q.call(idempotent=True)  # sent again after a crash, and still counted once
+    @q.call(idempotent=True)  # retried after a crash, but applied only once
     async def add(self) -> int:
+        """Count one occurrence, and return the new count."""
         count = await self.state.get(int, default=0) + 1
         await self.state.put(count)
         return count
 
     @q.call(idempotent=True)
-    async def take(self) -> int:
-        """Return the count and begin at zero."""
+    async def pop(self) -> int:
+        """Return the count, and reset it to zero."""
         count = await self.state.get(int, default=0)
         await self.state.delete()
         return count
 
     @q.cast
     async def kill(self) -> None:
-        """Kill the worker that owns this word."""
+        """Simulate a crash of the worker that owns this word."""
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-@app.on("roll call")
-async def answer(_: None) -> None:
-    """Do nothing. A broadcast returns how many workers have received it."""
+@app.on("ping")
+async def ping(_: None) -> None:
+    """Do nothing. Broadcasting a ping returns the number of running workers."""
 
 
-@contextlib.asynccontextmanager
-async def start_workers(url: str, count: int) -> AsyncIterator[None]:
-    """Run workers of this file until the block ends. `quorate app run` replaces those that are killed."""
-    file = Path(__file__).resolve()
-    command = [sys.executable, "-m", "quorate", "app", "run", f"{file.stem}:app", f"--workers={count}", f"--url={url}"]
-    with subprocess.Popen(command, cwd=file.parent) as process:
-        try:
-            while await app.broadcast("roll call", None) < count:
-                if process.poll() is not None:
-                    raise quorate.NodeFailed("the workers did not start; their output says why")
-                await asyncio.sleep(0.1)
-            yield
-        finally:
-            process.terminate()
+# The driver: this part starts the processes, makes the calls, and checks the result.
 
 
-async def load(words: list[str], kills: int, cluster: ProcessCluster | None) -> None:
-    """Send each word to its component, and kill workers and the leader of the cluster on the way."""
+async def add_words(words: list[str], kills: int, cluster: ProcessCluster | None) -> None:
+    """Call add() for each word. Kill workers at even intervals, and the cluster's leader halfway through."""
     kill_at = {len(words) * number // (kills + 1) for number in range(1, kills + 1)}
-    source = iter(enumerate(words))
+    pending = enumerate(words)  # shared by all senders
 
-    async def send() -> None:
-        for number, word in source:
-            if number in kill_at:
-                print(f"{number:,} words sent; killing the worker that counts {word!r}")
+    async def sender() -> None:
+        for position, word in pending:
+            if position in kill_at:
+                print(f"{position:,} words sent: killing the worker that owns {word!r}", flush=True)
                 await Word.at(word, timeout=TIMEOUT).kill()
-            if cluster is not None and kills and number == len(words) // 2:
+            if cluster is not None and kills and position == len(words) // 2:
                 leader = await asyncio.to_thread(cluster.leader, TIMEOUT)
-                print(f"{number:,} words sent; killing node {leader}, the leader of the cluster")
+                print(f"{position:,} words sent: killing node {leader}, the leader of the cluster", flush=True)
                 cluster.kill(leader)
             await Word.at(word, timeout=TIMEOUT).add()
 
-    await asyncio.gather(*(send() for _ in range(AT_ONCE)))
+    await asyncio.gather(*(sender() for _ in range(CONCURRENCY)))
 
 
-async def take(words: Iterable[str]) -> Counter[str]:
-    """Return the counts of these words, and set them to zero."""
+async def pop_counts(words: Iterable[str]) -> Counter[str]:
+    """Return the stored counts of these words, and reset them to zero."""
     counts: Counter[str] = Counter()
-    source = iter(words)
+    pending = iter(words)  # shared by all readers
 
-    async def fetch() -> None:
-        for word in source:
-            counts[word] = await Word.at(word, timeout=TIMEOUT).take()
+    async def reader() -> None:
+        for word in pending:
+            counts[word] = await Word.at(word, timeout=TIMEOUT).pop()
 
-    await asyncio.gather(*(fetch() for _ in range(AT_ONCE)))
+    await asyncio.gather(*(reader() for _ in range(CONCURRENCY)))
     return counts
 
 
+@contextlib.asynccontextmanager
+async def temporary_cluster(workers: int) -> AsyncIterator[ProcessCluster]:
+    """Start three nodes and the workers, connect the app to them, and stop everything on exit."""
+    print(f"starting 3 nodes and {workers} workers", flush=True)
+    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
+        del os.environ[name]  # settings such as QUORATE_SECRET belong to some other cluster
+    script = Path(__file__).resolve()
+    with ProcessCluster(3) as cluster:
+        # `quorate app run` supervises the workers, and restarts the ones that are killed.
+        command = [sys.executable, "-m", "quorate", "app", "run", f"{script.stem}:app"]
+        command += [f"--workers={workers}", f"--url={cluster.url}", "--log-level=warning"]
+        async with app.connect(cluster.url):
+            with subprocess.Popen(command, cwd=script.parent) as supervisor:
+                try:
+                    while await app.broadcast("ping", None) < workers:
+                        if supervisor.poll() is not None:
+                            raise quorate.NodeFailed("the workers did not start; see their output above")
+                        await asyncio.sleep(0.1)
+                    yield cluster
+                finally:
+                    supervisor.terminate()
+
+
 async def run(url: str | None, words: list[str], kills: int, workers: int) -> int:
-    if task := asyncio.current_task():  # a signal cancels the run, which then stops its processes
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    """Count the words, compare the counts with the expected ones, and return the exit code."""
+    if task := asyncio.current_task():  # on a signal, cancel this task so that it stops its processes
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
+
     expected = Counter(words)
     async with contextlib.AsyncExitStack() as stack:
         cluster = None
         if url:
             await stack.enter_async_context(app.connect(url))
-            await take(expected)  # what an interrupted run left
+            await pop_counts(expected)  # clear the counts of an interrupted run
         else:
-            print(f"starting 3 nodes and {workers} workers")
-            for name in [name for name in os.environ if name.startswith("QUORATE_")]:
-                del os.environ[name]  # a secret or a store is meant for another cluster
-            cluster = stack.enter_context(ProcessCluster(3))
-            await stack.enter_async_context(app.connect(cluster.url))
-            await stack.enter_async_context(start_workers(cluster.url, workers))
-        begun = time.perf_counter()
-        await load(words, kills, cluster)
-        seconds = time.perf_counter() - begun
-        counts = await take(expected)
-    print(f"{len(words):,} words in {seconds:.1f} s; the most frequent: {counts.most_common(3)}")
-    wrong = [word for word in expected if counts[word] != expected[word]]
-    if wrong:
-        print(f"WRONG: {wrong[0]!r} occurs {expected[wrong[0]]} times and was counted {counts[wrong[0]]} times")
-        return 1
-    print(f"{len(expected):,} different words, each occurrence counted once")
+            cluster = await stack.enter_async_context(temporary_cluster(workers))
+        print(f"counting {len(words):,} words, with one call for each", flush=True)
+        started = time.perf_counter()
+        await add_words(words, kills, cluster)
+        print(f"done in {time.perf_counter() - started:.1f} s; checking the counts", flush=True)
+        counts = await pop_counts(expected)
+
+    if counts:
+        print("most frequent:", ", ".join(f"{word} ({count:,})" for word, count in counts.most_common(3)))
+    for word in expected:
+        if counts[word] != expected[word]:
+            print(f"FAILED: {word!r} occurs {expected[word]} times, but was counted {counts[word]} times")
+            return 1
+    print(f"OK: {len(expected):,} different words, each occurrence counted once")
     return 0
+
+
+def read_words(paths: list[Path]) -> list[str]:
+    """Return the words of these files, in lowercase."""
+    try:
+        texts = [path.read_text(encoding="utf-8", errors="replace") for path in paths]
+    except OSError as error:
+        raise SystemExit(f"cannot read {error.filename}: {error.strerror}") from None
+    return [word for text in texts for word in re.findall(r"\w{1,64}", text.lower())]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("file", type=Path, nargs="+")
-    parser.add_argument(
-        "--kills", type=int, default=2, help="how many workers to kill; 0 spares the leader too (default: 2)"
-    )
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL"), help="a cluster whose workers are running")
-    parser.add_argument("--workers", type=int, default=3, help="how many workers to start without a URL (default: 3)")
-    options = parser.parse_args()
-    if options.workers < 2:
-        parser.error(f"invalid --workers {options.workers}: expected at least 2, so that one can take over")
-    words: list[str] = []
+    parser.add_argument("file", type=Path, nargs="+", help="text files to read")
+    parser.add_argument("--kills", type=int, default=2, help="workers to kill; 0 also spares the leader (default: 2)")
+    parser.add_argument("--url", default=os.environ.get("QUORATE_URL"), help="URL of a cluster with running workers")
+    parser.add_argument("--workers", type=int, default=3, help="workers to start if there is no URL (default: 3)")
+    args = parser.parse_args()
+    if args.workers < 2:
+        parser.error(f"invalid --workers {args.workers}: expected at least 2, so that one can take over")
     try:
-        for path in options.file:
-            words += re.findall(r"\w{1,64}", path.read_text(encoding="utf-8", errors="replace").lower())
-    except OSError as error:
-        raise SystemExit(f"{error.filename} cannot be read: {error.strerror}") from None
-    try:
-        return asyncio.run(run(options.url, words, options.kills, options.workers))
+        return asyncio.run(run(args.url, read_words(args.file), args.kills, args.workers))
     except quorate.QuorateError as error:
-        print(f"not finished: {error}", file=sys.stderr)
+        print(f"error: {error}", file=sys.stderr)
         return 1
     except asyncio.CancelledError:
         return 130

@@ -1,21 +1,22 @@
-"""A periodic job that runs on exactly one of several replicas, while they are restarted and killed.
+"""Run a periodic job on exactly one of several replicas, while the replicas are stopped and killed.
 
     quorate up -- python examples/cron_leader.py
 
-Each replica is a process that campaigns for one office. Who has it runs the job and notes each run in the cluster,
-under its token, so that a former leader that wakes up late can note nothing. Once the leader is asked to end (it
-resigns, and the next one goes on at once), once it is killed. At the end the notes are read: every run is there, once,
-in order.
+Each replica is a process that campaigns in the same election. The leader runs the job and records each run in the
+cluster. The write carries the leader's fencing token, so a deposed leader that wakes up late cannot record anything.
 
-A run is noted behind the job, so the one that a death cuts off is done again by the next leader; noted in front of it,
-it would be left out. A job that must do neither writes its result and the note in one transaction.
+The script sends SIGTERM to the first leader, which resigns, and SIGKILL to the second. It then checks that every run
+was recorded exactly once, with no gaps.
+
+A run is recorded after the job, so the next leader repeats a run that a crash interrupted (at least once). Recording it
+before the job would skip that run instead (at most once). For exactly once, write the job's result and the record in
+one transaction.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
 import json
 import os
 import queue
@@ -24,128 +25,156 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from typing import Any
 
 import quorate
 
-HERE = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
-"""What `quorate up` starts if it is told nothing else."""
-OFFICE = "cron"
-RUNS = "cron/run/"
-LEASE = 2.0
-PATIENCE = 60.0
+# The address of the cluster that `quorate up` starts by default.
+DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
+ELECTION = "cron"
+RUN_PREFIX = "cron/run/"
+LEASE = 2.0  # seconds until an unresponsive leader is replaced
+TIMEOUT = 60.0
+
+# The replica: this is the part that you would put in your service.
 
 
 def job(number: int) -> None:
-    """What is to be done once each time, for all replicas together."""
+    """The periodic work goes here."""
 
 
-def serve(name: str, url: str, every: float) -> None:
-    """One replica, until SIGTERM."""
-
-    def say(event: str, **fields: Any) -> None:
-        print(json.dumps({"event": event, **fields}), flush=True)
+def run_replica(name: str, url: str, interval: float) -> None:
+    """Campaign for the leadership, and run the job while leading, until SIGTERM."""
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 
     def lead(client: quorate.Client, term: quorate.Term) -> None:
-        say("leads", token=term.token)
-        number = len(client.range(prefix=RUNS))  # what former leaders have done
-        while term.held and not ending.wait(every):
+        emit("elected", token=term.token)
+        number = client.count(prefix=RUN_PREFIX)  # continue where the previous leader stopped
+        while term.held and not stopping.wait(interval):
             number += 1
             job(number)
-            client.put(f"{RUNS}{number:06d}", name.encode(), if_fence=(OFFICE, term.token))
-            say("ran", number=number)
+            client.put(run_key(number), name.encode(), if_fence=(ELECTION, term.token))
+            emit("ran", number=number)
 
-    ending = threading.Event()
-    signal.signal(signal.SIGTERM, lambda number, frame: ending.set())
     with quorate.connect(url) as client:
-        election = client.election(OFFICE, lease=LEASE)
-        while not ending.is_set():
-            # Whoever was stopped for long, or was relieved by an operator, queues again.
+        election = client.election(ELECTION, lease=LEASE)
+        while not stopping.is_set():
+            # A leader can be deposed, for example after a long pause. It then campaigns again.
             with (
                 contextlib.suppress(quorate.LockLost, quorate.Rejected),
-                election.campaign(name.encode(), timeout=PATIENCE) as term,
+                election.campaign(name.encode(), timeout=TIMEOUT) as term,
             ):
                 lead(client, term)
 
 
-class Replica:
-    """A replica's process, and what it says."""
-
-    def __init__(self, number: int, options: argparse.Namespace, heard: queue.Queue[tuple[Replica, Any]]) -> None:
-        self.name = f"replica-{number}"
-        self.process = subprocess.Popen(
-            [sys.executable, __file__, "--replica", self.name, "--url", options.url, "--every", str(options.every)],
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        self._heard = heard
-        threading.Thread(target=self._listen, daemon=True).start()
-
-    def _listen(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            self._heard.put((self, json.loads(line)))
-        if self.process.wait() > 0:
-            self._heard.put((self, {"event": "has failed"}))
+def run_key(number: int) -> str:
+    return f"{RUN_PREFIX}{number:06d}"
 
 
-def hand_over(leader: Replica, number: int, heard: queue.Queue[tuple[Replica, Any]], runs: int) -> Replica:
-    """Signals the leader; gives the next one, when it has run the job so many times."""
-    begin = time.monotonic()
-    if number:
-        leader.process.send_signal(number)
-    found = None
-    while True:
-        replica, said = heard.get(timeout=PATIENCE)
-        if said["event"] == "has failed":
-            raise SystemExit(f"{replica.name} has failed; its words stand above")
-        if said["event"] == "leads":
-            found = replica
-            after = "" if not number else f", {(time.monotonic() - begin) * 1000:.0f} ms after"
-            how = {0: "", signal.SIGTERM: " SIGTERM to ", signal.SIGKILL: " SIGKILL to "}[number]
-            print(f"{replica.name} leads with token {said['token']}{after}{how}{leader.name if number else ''}")
-        if said["event"] == "ran" and replica is found:
-            print(f"    run {said['number']} on {replica.name}")
-            runs -= 1
-            if not runs:
-                return replica
+def emit(kind: str, **fields: Any) -> None:
+    """Send an event to the driver, as a line of JSON."""
+    print(json.dumps({"kind": kind, **fields}), flush=True)
+
+
+# The driver: this part starts the replicas, signals the leaders, and checks the records.
+
+
+class Replicas:
+    """The replica processes, and one queue of all their events."""
+
+    def __init__(self, url: str, interval: float) -> None:
+        self.arguments = ["--url", url, "--every", str(interval)]
+        self.processes: dict[str, subprocess.Popen[str]] = {}
+        self.events: queue.Queue[tuple[str, dict[str, Any]]] = queue.Queue()
+
+    def start_one(self) -> None:
+        name = f"replica-{len(self.processes) + 1}"
+        command = [sys.executable, __file__, "--replica", name, *self.arguments]
+        self.processes[name] = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self._read_events, args=(name,), daemon=True).start()
+
+    def _read_events(self, name: str) -> None:
+        process = self.processes[name]
+        assert process.stdout is not None
+        for line in process.stdout:
+            self.events.put((name, json.loads(line)))
+        if process.wait() > 0:
+            self.events.put((name, {"kind": "failed"}))
+
+    def wait_for_leader(self, runs: int) -> str:
+        """Wait until a new leader has run the job this many times, and return its name."""
+        started = time.monotonic()
+        leader = None
+        while True:
+            name, event = self.events.get(timeout=TIMEOUT)
+            if event["kind"] == "failed":
+                raise SystemExit(f"{name} failed; see its output above")
+            if event["kind"] == "elected":
+                leader = name
+                print(f"{name} elected after {(time.monotonic() - started) * 1000:.0f} ms, with token {event['token']}")
+            elif name == leader:
+                print(f"    run {event['number']} on {name}")
+                runs -= 1
+                if runs == 0:
+                    return name
+
+    def kill_all(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+            process.wait()
+
+
+def rotate_leaders(replicas: Replicas, runs: int) -> None:
+    """Replace the leader twice: first with a clean shutdown, then with a crash."""
+    leader = replicas.wait_for_leader(runs)
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        print(f"sending {signum.name} to {leader}")
+        old_process = replicas.processes[leader]
+        old_process.send_signal(signum)
+        leader = replicas.wait_for_leader(runs)
+        old_process.wait()
+        replicas.start_one()
+
+
+def check_records(client: quorate.Client) -> bool:
+    """Print a summary, and return whether each run was recorded exactly once."""
+    records = client.range(prefix=RUN_PREFIX)
+    for number, record in enumerate(records, 1):
+        if record.key.decode() != run_key(number) or record.version != 1:  # the version counts the writes of a key
+            print(f"FAILED: run {number} is missing or was recorded twice")
+            return False
+    runs_by_replica = Counter(record.value.decode() for record in records)
+    summary = ", ".join(f"{count} on {name}" for name, count in sorted(runs_by_replica.items()))
+    print(f"OK: {len(records)} runs ({summary}), each recorded exactly once")
+    return True
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL", HERE))
-    parser.add_argument("--replicas", type=int, default=3)
-    parser.add_argument("--every", type=float, default=0.2, help="seconds between two runs")
-    parser.add_argument("--runs", type=int, default=4, help="of each leader, before it is replaced")
-    parser.add_argument("--replica", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.replica:
-        serve(options.replica, options.url, options.every)
+    parser.add_argument(
+        "--url", default=os.environ.get("QUORATE_URL", DEFAULT_URL), help="cluster URL (default: QUORATE_URL)"
+    )
+    parser.add_argument("--replicas", type=int, default=3, help="number of replicas (default: %(default)s)")
+    parser.add_argument("--every", type=float, default=0.2, help="seconds between runs (default: %(default)s)")
+    parser.add_argument("--runs", type=int, default=4, help="runs before a leader is replaced (default: %(default)s)")
+    parser.add_argument("--replica", help=argparse.SUPPRESS)  # set by the driver
+    args = parser.parse_args()
+    if args.replica:
+        run_replica(args.replica, args.url, args.every)
         return 0
-    heard: queue.Queue[tuple[Replica, Any]] = queue.Queue()
-    with quorate.connect(options.url) as client:
-        client.delete_range(prefix=RUNS)
-        numbers = itertools.count(1)
-        replicas = [Replica(next(numbers), options, heard) for _ in range(options.replicas)]
+
+    with quorate.connect(args.url) as client:
+        client.delete_range(prefix=RUN_PREFIX)
+        replicas = Replicas(args.url, args.every)
         try:
-            leader = replicas[0]
-            for number in (0, signal.SIGTERM, signal.SIGKILL):
-                former, leader = leader, hand_over(leader, number, heard, options.runs)
-                if number:
-                    former.process.wait()
-                    replicas[replicas.index(former)] = Replica(next(numbers), options, heard)
+            for _ in range(args.replicas):
+                replicas.start_one()
+            rotate_leaders(replicas, args.runs)
         finally:
-            for each in replicas:
-                each.process.kill()
-                each.process.wait()
-        noted = client.range(prefix=RUNS)
-    wrong = [
-        row.key for number, row in enumerate(noted, 1) if row.key.decode() != f"{RUNS}{number:06d}" or row.version > 1
-    ]
-    by = {name: sum(row.value == name for row in noted) for name in sorted({row.value for row in noted})}
-    told = ", ".join(f"{count} on {name.decode()}" for name, count in by.items())
-    print(f"{len(noted)} runs: {told}; " + (f"wrong: {wrong}" if wrong else "each number once, none left out"))
-    return 1 if wrong else 0
+            replicas.kill_all()
+        return 0 if check_records(client) else 1
 
 
 if __name__ == "__main__":

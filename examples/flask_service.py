@@ -1,14 +1,19 @@
-"""A web service with Flask: registers itself, follows its settings, and sends each user to one instance.
+"""A Flask service with service discovery, live settings, and sticky routing.
 
-pip install '.[app]' flask
-quorate up                                    # in one terminal
-python examples/flask_service.py --port 8001  # in a second one
-python examples/flask_service.py --port 8002  # in a third one
+Each instance registers itself in the cluster, reloads its settings when they change, and redirects each user to the
+instance that owns that user. Install the dependencies with `pip install '.[app]' flask`, and run these
+commands in three terminals:
 
-curl http://127.0.0.1:8001/greet/anna
-curl --location http://127.0.0.1:8001/visits/anna    # counted by the same instance, whichever is asked
-quorate put config/greeting Welcome                  # takes effect at once, without a restart
-quorate services list greeter
+    quorate up
+    python examples/flask_service.py --port 8001
+    python examples/flask_service.py --port 8002
+
+Then try it:
+
+    curl http://127.0.0.1:8001/greet/anna
+    curl --location http://127.0.0.1:8001/visits/anna   # the same instance counts, whichever port you use
+    quorate put config/greeting Welcome                 # takes effect without a restart
+    quorate services list greeter
 """
 
 from __future__ import annotations
@@ -27,39 +32,40 @@ from werkzeug.serving import make_server
 import quorate
 from quorate.services import HTTPCheck
 
-HERE = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
-"""What `quorate up` starts if it is told nothing else."""
+# The address of the cluster that `quorate up` starts by default.
+DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 SERVICE = "greeter"
+DRAIN_SECONDS = 0.5  # time for clients to switch to other instances before this one stops
 
 
 class Settings(msgspec.Struct):
-    """The keys config/greeting and config/excited."""
+    """The settings, read from the keys config/greeting and config/excited."""
 
     greeting: str = "Hello"
     excited: bool = True
 
 
-def make_app(client: quorate.Client, settings: quorate.LiveMapping[Settings]) -> Flask:
-    """The application of one instance. ``app.config["PLACE"]`` is its host and port."""
+def create_app(client: quorate.Client, settings: quorate.LiveMapping[Settings]) -> Flask:
+    """Create the application. The caller must set ``app.config["ENDPOINT"]`` to its host and port."""
     app = Flask(__name__)
-    visits: Counter[str] = Counter()
-    counting = threading.Lock()
+    visits: Counter[str] = Counter()  # in memory, for the users that this instance owns
+    visits_lock = threading.Lock()
 
     @app.get("/health")
     def health() -> ResponseReturnValue:
-        return {"well": True}
+        return {"healthy": True}
 
     @app.get("/greet/<name>")
     def greet(name: str) -> ResponseReturnValue:
-        now = settings.value  # both settings of one moment
-        return {"message": f"{now.greeting}, {name}{'!' if now.excited else '.'}"}
+        current = settings.value  # a consistent snapshot of all settings
+        return {"message": f"{current.greeting}, {name}{'!' if current.excited else '.'}"}
 
     @app.get("/visits/<name>")
     def visit(name: str) -> ResponseReturnValue:
-        owner = client.services.pick(SERVICE, key=name)
-        if (owner.address, owner.port) != app.config["PLACE"]:
+        owner = client.services.pick(SERVICE, key=name)  # consistent hashing
+        if (owner.address, owner.port) != app.config["ENDPOINT"]:
             return redirect(f"http://{owner}/visits/{name}")
-        with counting:
+        with visits_lock:
             visits[name] += 1
             return {"visits": visits[name], "instance": str(owner)}
 
@@ -68,22 +74,27 @@ def make_app(client: quorate.Client, settings: quorate.LiveMapping[Settings]) ->
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--host", default="127.0.0.1", help="address of this machine that callers can reach")
-    parser.add_argument("--port", type=int, default=0, help="0: any free port")
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL", HERE))
-    options = parser.parse_args()
-    with quorate.connect(options.url) as client, client.mapping("config/", type=Settings) as settings:
-        app = make_app(client, settings)
-        server = make_server(options.host, options.port, app, threaded=True)
-        place = app.config["PLACE"] = (options.host, server.server_port)
-        with client.services.register(SERVICE, *place, check=HTTPCheck("/health")) as registration:
+    parser.add_argument(
+        "--host", default="127.0.0.1", help="address to listen on and to register (default: %(default)s)"
+    )
+    parser.add_argument("--port", type=int, default=0, help="port to listen on (default: any free port)")
+    parser.add_argument(
+        "--url", default=os.environ.get("QUORATE_URL", DEFAULT_URL), help="cluster URL (default: QUORATE_URL)"
+    )
+    args = parser.parse_args()
+    with quorate.connect(args.url) as client, client.mapping("config/", type=Settings) as settings:
+        app = create_app(client, settings)
+        server = make_server(args.host, args.port, app, threaded=True)
+        endpoint = app.config["ENDPOINT"] = (args.host, server.server_port)
+        with client.services.register(SERVICE, *endpoint, check=HTTPCheck("/health")) as registration:
 
             def stop() -> None:
-                registration.drain(0.5)  # callers choose other instances before this one stops
+                registration.drain(DRAIN_SECONDS)
                 server.shutdown()
 
-            for number in (signal.SIGTERM, signal.SIGINT):
-                signal.signal(number, lambda *_: threading.Thread(target=stop).start())
+            # shutdown() waits for serve_forever() to return, so it must run in another thread.
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                signal.signal(signum, lambda *_: threading.Thread(target=stop).start())
             server.serve_forever()
 
 

@@ -1,11 +1,15 @@
-"""Load files into a cluster, line by line at full speed, and prove on every node that nothing was lost or doubled.
+"""Load files into a cluster at full speed, one key per line, and verify every node's copy.
 
-    quorate up                                    # in one terminal
-    python examples/import_lines.py FILE…         # in another; kill -9 any node meanwhile
+Run these commands in two terminals. While the import runs, try `kill -9` on any node:
 
-Each line becomes a key, `lines/000000001` and so on. Lines of an earlier run are deleted first, once all files are
-known to be readable. Afterwards each node is asked by itself: all lines must be there, in order, with the content of
-the files (SHA-256), and each written once (a key's `version` counts its writes).
+    quorate up
+    python examples/import_lines.py FILE...
+
+The keys are lines/000000001, lines/000000002, and so on. The script deletes the keys of an earlier run, but only after
+it has checked that all files are readable.
+
+After the import, it reads the lines back from each node. They must all be there, in order, with the same SHA-256 hash
+as the files, and each must have been written exactly once.
 """
 
 from __future__ import annotations
@@ -21,136 +25,135 @@ from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TimeRemainingColumn
 
 import quorate
 from quorate.limits import VALUE_BYTES_MAX
 
-HERE = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
-"""What `quorate up` starts if it is told nothing else."""
+# The address of the cluster that `quorate up` starts by default.
+DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 PREFIX = "lines/"
-BATCH = 4096
-PATIENCE = 60.0
-"""Seconds for a batch, elections included."""
+BATCH_SIZE = 4096
+TIMEOUT = 60.0  # seconds for one batch, which may have to wait for an election
 
 
-def key_of(number: int) -> str:
+def line_key(number: int) -> str:
     return f"{PREFIX}{number:09d}"
 
 
-def check(paths: list[Path]) -> None:
-    """Exit with a message if a file cannot be loaded, before anything is changed."""
+def check_files(paths: list[Path]) -> None:
+    """Exit with an error if a file cannot be imported."""
     for path in paths:
         if path.is_dir():
-            raise SystemExit(f"{path} is a directory; name files")
+            raise SystemExit(f"{path} is a directory; expected a file")
         if path.exists() and not path.is_file():
             continue  # a pipe can be read only once
         try:
             with path.open("rb") as file:
-                longest = max(((len(line), number) for number, line in enumerate(file, 1)), default=(0, 0))
+                for number, line in enumerate(file, 1):
+                    if len(line) > VALUE_BYTES_MAX:
+                        raise SystemExit(f"{path}, line {number}: longer than the limit of {VALUE_BYTES_MAX:,} bytes")
         except OSError as error:
-            raise SystemExit(f"{path} cannot be read: {error.strerror}; nothing was changed") from None
-        if longest[0] > VALUE_BYTES_MAX:
-            raise SystemExit(f"{path}, line {longest[1]}: {longest[0]:,} bytes are more than a value holds")
+            raise SystemExit(f"cannot read {path}: {error.strerror}; nothing was changed") from None
 
 
-def url_of(url: str, address: str) -> str:
-    """The URL with the same namespace and options for one node alone."""
-    parts = urlsplit(url.strip())
-    path = "" if parts.scheme == "unix" else parts.path
-    query = "&".join(filter(None, (parts.query, "follow=no")))
-    return f"quorate://{quote(address, safe='[]:')}{path}?{query}"
-
-
-def lines_of(paths: list[Path]) -> Iterator[bytes]:
+def read_lines(paths: list[Path]) -> Iterator[bytes]:
     for path in paths:
         with path.open("rb") as file:
             yield from file
 
 
-def load(client: quorate.Client, paths: list[Path], bar: Progress) -> tuple[int, str]:
-    """Writes all lines; gives how many, and the hash of their content."""
+def import_files(client: quorate.Client, paths: list[Path], progress: Progress) -> tuple[int, str]:
+    """Write all lines to the cluster. Return their number and their hash."""
+    task = progress.add_task("importing", total=sum(path.stat().st_size for path in paths))
     digest = hashlib.sha256()
-    task = bar.add_task("loading", total=sum(path.stat().st_size for path in paths))
     count = 0
-    source = lines_of(paths)
-    while lines := list(itertools.islice(source, BATCH)):
-        pairs = [(key_of(count + number), line) for number, line in enumerate(lines, 1)]
-        client.put_many(pairs, timeout=PATIENCE)  # in order, each exactly once, whoever leads meanwhile
-        for line in lines:
+    lines = read_lines(paths)
+    while batch := list(itertools.islice(lines, BATCH_SIZE)):
+        # put_many() applies the writes in order and exactly once, even if the leader changes.
+        client.put_many([(line_key(number), line) for number, line in enumerate(batch, count + 1)], timeout=TIMEOUT)
+        for line in batch:
             digest.update(line)
-        count += len(lines)
-        bar.update(task, advance=sum(map(len, lines)))
+        count += len(batch)
+        progress.update(task, advance=sum(map(len, batch)))
     return count, digest.hexdigest()
 
 
-def read(client: quorate.Client) -> Iterator[quorate.KeyValue]:
-    """All lines as a node has them, a page at a time."""
-    start: str | bytes = PREFIX
+def scan(client: quorate.Client) -> Iterator[quorate.KeyValue]:
+    """Yield the stored lines in order, fetching one page at a time."""
+    start = PREFIX.encode()
     while True:
-        page = client.range(start, f"{PREFIX}~", limit=BATCH, timeout=PATIENCE)
+        page = client.range(start, f"{PREFIX}~", limit=BATCH_SIZE, timeout=TIMEOUT)
         yield from page
         if not page.more:
             return
-        start = page[-1].key + b"\0"
+        start = page[-1].key + b"\0"  # the smallest key after this page
 
 
-def verify(client: quorate.Client, count: int, digest: str) -> str:
-    """What is wrong with the lines that this node has; empty if nothing is."""
-    found = hashlib.sha256()
-    seen = 0
-    for seen, row in enumerate(read(client), 1):
-        if row.key.decode() != key_of(seen):
-            return f"line {seen} is missing: {row.key.decode()} follows"
-        if row.version != 1:
-            return f"line {seen} was written {row.version} times"
-        found.update(row.value)
-    if seen != count:
-        return f"{count - seen} lines are missing at the end"
-    return "" if found.hexdigest() == digest else "the content differs"
+def find_problem(client: quorate.Client, expected_count: int, expected_hash: str) -> str | None:
+    """Compare the stored lines with the imported ones. Describe the first difference, or return None."""
+    digest = hashlib.sha256()
+    count = 0
+    for count, entry in enumerate(scan(client), 1):
+        if entry.key.decode() != line_key(count):
+            return f"line {count} is missing; the next key is {entry.key.decode()}"
+        if entry.version != 1:  # the version counts the writes of a key
+            return f"line {count} was written {entry.version} times"
+        digest.update(entry.value)
+    if count != expected_count:
+        return f"found {count} lines instead of {expected_count}"
+    if digest.hexdigest() != expected_hash:
+        return "the content differs"
+    return None
+
+
+def single_node_url(url: str, address: str) -> str:
+    """Return a URL for only the node at this address, with the namespace and options of the cluster's URL."""
+    parts = urlsplit(url.strip())
+    namespace = "" if parts.scheme == "unix" else parts.path
+    query = "&".join(filter(None, (parts.query, "follow=no")))
+    return f"quorate://{quote(address, safe='[]:')}{namespace}?{query}"
+
+
+def run(url: str, paths: list[Path]) -> int:
+    """Import the files, verify each node, and return the exit code."""
+    console = Console(markup=False, emoji=False, highlight=False, soft_wrap=True)
+    columns = ("{task.description}", BarColumn(), TaskProgressColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with quorate.connect(url) as client:
+        client.delete_range(prefix=PREFIX, timeout=TIMEOUT)
+        started = time.perf_counter()
+        with Progress(*columns, console=console, disable=not console.is_terminal) as progress:
+            count, sha256 = import_files(client, paths, progress)
+        seconds = time.perf_counter() - started
+        addresses = [member.address for member in client.members(timeout=TIMEOUT)]
+    console.print(f"{count:,} lines in {seconds:.2f} s: {count / seconds:,.0f} durable writes/s; sha256 {sha256[:16]}…")
+
+    exit_code = 0
+    for address in addresses:
+        # Reads are linearizable, so a lagging node catches up before it answers. A missing line would be a lost write.
+        with quorate.connect(single_node_url(url, address)) as node:
+            problem = find_problem(node, count, sha256)
+        if problem is None:
+            console.print(f"node {address}: OK, every line was stored exactly once")
+        else:
+            console.print(f"node {address}: FAILED, {problem}")
+            exit_code = 1
+    return exit_code
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("file", type=Path, nargs="+")
-    parser.add_argument("--url", default=os.environ.get("QUORATE_URL") or HERE)
-    options = parser.parse_args()
-    check(options.file)
-    try:
-        return run(options.url, options.file)
-    except quorate.QuorateError as error:
-        print(f"not finished: {error}", file=sys.stderr)
-        return 1
-
-
-def run(url: str, paths: list[Path]) -> int:
-    out = Console(markup=False, emoji=False, highlight=False, soft_wrap=True)
-    columns = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        TaskProgressColumn(),
-        MofNCompleteColumn(),
-        TimeRemainingColumn(),
+    parser.add_argument("file", type=Path, nargs="+", help="files to import")
+    parser.add_argument(
+        "--url", default=os.environ.get("QUORATE_URL") or DEFAULT_URL, help="cluster URL (default: QUORATE_URL)"
     )
-    with quorate.connect(url) as client:
-        client.delete_range(prefix=PREFIX, timeout=PATIENCE)
-        begin = time.perf_counter()
-        with Progress(*columns, console=out, disable=not out.is_terminal) as bar:
-            count, digest = load(client, paths, bar)
-        took = time.perf_counter() - begin
-        addresses = [member.address for member in client.members(timeout=PATIENCE)]
-        out.print(
-            f"{count:,} lines in {took:.2f} s: {count / took:,.0f} durable writes a second; sha256 {digest[:16]}…"
-        )
-    wrong = 0
-    for address in addresses:
-        # A client of this node alone. Its reads are linearizable, so the node first takes in all that it lacks; what is
-        # missing then is lost.
-        with quorate.connect(url_of(url, address)) as one:
-            found = verify(one, count, digest)
-        out.print(f"node {address}: {found or 'every line is there, once, and the content is the same'}")
-        wrong += bool(found)
-    return 1 if wrong else 0
+    args = parser.parse_args()
+    check_files(args.file)
+    try:
+        return run(args.url, args.file)
+    except quorate.QuorateError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
 
 
 if __name__ == "__main__":

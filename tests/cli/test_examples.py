@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -12,12 +13,12 @@ from pathlib import Path
 import pytest
 
 import quorate
-from cli.running import PATIENCE, Command, until
+from cli.running import PATIENCE, Command, invoke, until
 from cli.test_up import UP, start
 from quorate.testing import ProcessCluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-EVERY = "every line is there, once, and the content is the same"
+NODE_OK = "OK, every line was stored exactly once"
 
 
 def example(name: str, *arguments: str, url: str, folder: Path) -> subprocess.Popen[str]:
@@ -40,7 +41,7 @@ def test_file_is_loaded_to_every_node(tmp_path: Path) -> None:
         lines = [line for line in command.lines() if not line.startswith("{")]
         assert command.process.wait(PATIENCE) == 0, command.seen
     assert lines[0].startswith("3,001 lines in ")
-    assert len([line for line in lines if EVERY in line]) == 3
+    assert len([line for line in lines if NODE_OK in line]) == 3
 
 
 @pytest.mark.slow
@@ -54,11 +55,11 @@ def test_unreadable_file_deletes_nothing(tmp_path: Path) -> None:
         with example("import_lines.py", str(file), url=full, folder=tmp_path) as loader:
             output, _ = loader.communicate(timeout=PATIENCE)
             assert loader.returncode == 0, output
-            assert EVERY in output
+            assert NODE_OK in output
         with example("import_lines.py", str(file), "missing", url=full, folder=tmp_path) as loader:
             output, _ = loader.communicate(timeout=PATIENCE)
             assert (loader.returncode, output) == (
-                1, "missing cannot be read: No such file or directory; nothing was changed\n",
+                1, "cannot read missing: No such file or directory; nothing was changed\n",
             )  # fmt: skip
         with quorate.connect(url, timeout=PATIENCE) as client:
             assert client.count(prefix="team/lines/") == 2
@@ -74,11 +75,11 @@ def test_settings_example_follows_changes(tmp_path: Path) -> None:
             with watcher:
                 assert watcher.stdout is not None
                 assert watcher.stdout.readline() == "config/rate = 100\n"
-                assert watcher.stdout.readline().startswith("1 settings at revision ")
+                assert watcher.stdout.readline().startswith("read 1 setting(s) at revision ")
                 client.put("config/rate", b"200", timeout=PATIENCE)
                 client.delete("config/rate", timeout=PATIENCE)
                 assert watcher.stdout.readline().startswith("config/rate = 200  (revision ")
-                assert watcher.stdout.readline().startswith("config/rate is gone")
+                assert watcher.stdout.readline().startswith("config/rate was deleted")
                 assert watcher.wait(PATIENCE) == 0
 
 
@@ -98,7 +99,7 @@ def test_token_prevents_stale_writes_after_a_pause(tmp_path: Path, check: bool) 
     line = last_line_of(
         "fenced_writer.py", "--pauses", "1", "--kills", "1", "--lease", "0.5", *arguments, folder=tmp_path
     )
-    match = re.search(r"a newer token had written: (\d+); stale rows in the table: (\d+)", line)
+    match = re.search(r"stale writes rejected: (\d+), accepted: (\d+)", line)
     assert match, line
     refused, stale = map(int, match.groups())
     assert (refused > 0, stale > 0) == (check, not check), line
@@ -107,31 +108,39 @@ def test_token_prevents_stale_writes_after_a_pause(tmp_path: Path, check: bool) 
 @pytest.mark.slow
 def test_job_runs_on_one_replica_at_a_time(tmp_path: Path) -> None:
     line = last_line_of("cron_leader.py", "--runs", "2", "--every", "0.05", folder=tmp_path)
-    assert line.endswith("each number once, none left out"), line
+    assert line.endswith("each recorded exactly once"), line
     assert line.count(" on replica-") == 3, line
 
 
 @pytest.mark.slow
 def test_only_the_keys_of_a_killed_worker_move(tmp_path: Path) -> None:
     line = last_line_of("sharded_cache.py", "--workers", "3", "--keys", "300", folder=tmp_path)
-    assert line == "only what had to move was loaded again"
+    assert line == "OK: only the keys that had to move were reloaded"
 
 
 def test_each_order_is_processed_by_one_sharded_worker(tmp_path: Path) -> None:
-    assert last_line_of("sharded_workers.py", "--customers", "20", folder=tmp_path) == "60 orders, each processed once"
+    line = last_line_of("sharded_workers.py", "--customers", "20", folder=tmp_path)
+    assert line == "OK: 60 orders, each processed exactly once"
 
 
 def check_bank(*arguments: str, url: str, folder: Path) -> None:
     with example("bank.py", "--accounts", "5", "--transfers", "200", *arguments, url=url, folder=folder) as bank:
         output, _ = bank.communicate(timeout=PATIENCE)
     assert bank.returncode == 0, output
-    assert output.splitlines()[-1] == "all 5 balances are right, and add up to 50,000 cents as before"
+    assert output.splitlines()[-1] == "OK: all 5 balances are correct, and still add up to 50,000 cents"
 
 
 @pytest.mark.slow
 def test_bank_keeps_its_money(tmp_path: Path) -> None:
     with ProcessCluster(1, durability="memory") as cluster:
         check_bank(url=cluster.url, folder=tmp_path)
+        # Do not rely only on the example's own audit: read the stored balances.
+        options = ("--url", cluster.url, "--timeout", str(PATIENCE), "--json")
+        keys = json.loads(invoke("app", "keys", "bank", "Account", *options, cwd=tmp_path).stdout)["keys"]
+        states = [invoke("app", "state", "get", "bank", "Account", row["key"], *options, cwd=tmp_path) for row in keys]
+    balances = [json.loads(state.stdout)["value"] for state in states]
+    assert (len(balances), sum(balances)) == (5, 50_000)
+    assert min(balances) >= 0
 
 
 @pytest.mark.slow
@@ -181,5 +190,5 @@ def test_no_line_is_lost_or_repeated_when_the_leader_is_killed(tmp_path: Path) -
                 finally:
                     loader.kill()
         assert loader.returncode == 0, output
-        assert output.count(EVERY) == 3, output
+        assert output.count(NODE_OK) == 3, output
         assert command.event("restarted", node=leader)
