@@ -43,6 +43,12 @@ def test_small_commands_load_neither_rich_nor_a_server() -> None:
     assert modules & {"rich", "http.server", "http.client", "html"} == set()
 
 
+def test_ring_command_loads_no_client() -> None:
+    output, modules = run_fresh("ring", "where", "--nodes", "n1", "key")
+    assert output == "key\tn1\n"
+    assert [name for name in modules if name.startswith(("quorate.client", "quorate.api", "quorate.cli.data"))] == []
+
+
 def test_helpers_import_no_command() -> None:
     package = Path(cli.__file__).parent
     helpers = [path for path in package.glob("*/*.py") if path.parent.name != "commands"]

@@ -24,7 +24,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from quorate.api import op
 from quorate.api.client import Client
 from quorate.api.connect import connect
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, table
 from quorate.client.native import NativeBackend

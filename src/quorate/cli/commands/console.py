@@ -15,7 +15,7 @@ from typing import Final
 import click
 
 from quorate.backends.urls import is_service_url
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.parent import die_with_parent
 from quorate.engine.addresses import Address, listen_on, parse_address

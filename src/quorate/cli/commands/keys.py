@@ -15,7 +15,8 @@ import click
 
 from quorate.api.connect import connect
 from quorate.api.watch import Event
-from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import document, print_json, readable
 from quorate.cli.output.tables import aligned
 from quorate.store import KeyValue

@@ -10,7 +10,7 @@ import click
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.limits import limit_named
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import document, print_json, readable
 from quorate.cli.output.tables import console, table
 from quorate.client.flow import run

@@ -21,7 +21,8 @@ import click
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.cli import USAGE_ERRORS, visible
-from quorate.cli.inputs.options import Seconds, combine, url_option
+from quorate.cli.inputs.connection import url_option
+from quorate.cli.inputs.options import Seconds, combine
 from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.formats import document, print_event, print_json, readable
 from quorate.cli.output.tables import console, table

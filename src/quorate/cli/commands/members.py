@@ -8,7 +8,7 @@ import click
 
 from quorate.api.connect import connect
 from quorate.cli import visible
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json, report_done
 from quorate.cli.output.tables import console, fitted
 

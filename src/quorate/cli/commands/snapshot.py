@@ -12,7 +12,8 @@ import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
 from quorate.cli.data.backup import save_running
-from quorate.cli.inputs.options import Seconds, json_option, url_option
+from quorate.cli.inputs.connection import url_option
+from quorate.cli.inputs.options import Seconds, json_option
 from quorate.cli.inputs.settings import PathParam
 from quorate.cli.inputs.text import words
 from quorate.cli.output.formats import print_json

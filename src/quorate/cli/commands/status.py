@@ -13,7 +13,7 @@ import click
 from quorate.api.connect import connect
 from quorate.backends.urls import is_service_url
 from quorate.cli import visible
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, fitted
 from quorate.client._client import NativeClient

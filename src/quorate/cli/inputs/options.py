@@ -1,4 +1,4 @@
-"""Options and parameter types that several commands share."""
+"""Options and parameter types that several commands share. This module imports only click, so it loads quickly."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from quorate.cli.data.cluster_directory import running_url
-from quorate.client.urls import VARIABLE
-
-__all__ = ["KEY", "Seconds", "client_options", "combine", "console_option", "json_option", "url_option"]
+__all__ = ["KEY", "Seconds", "combine", "console_option", "json_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -58,21 +55,7 @@ def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
-url_option = click.option(
-    "--url", envvar=VARIABLE, default=running_url, metavar="URL",
-    help="quorate://host:port,host:port.  [default: QUORATE_URL, or `quorate up` in this directory]",
-)  # fmt: skip
-
-
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
-client_options = combine(
-    url_option,
-    click.option(
-        "--timeout", type=Seconds(0.0, 86400.0, min_open=True), default=5.0, show_default=True,
-        help="Give up after this many seconds.",
-    ),
-    json_option,
-)  # fmt: skip
 console_option = click.option(
     "--console", "with_console", is_flag=True, help="Also start a read-only web console, and print its link."
 )

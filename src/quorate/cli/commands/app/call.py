@@ -11,7 +11,8 @@ import click
 
 from quorate import aio
 from quorate.cli.commands.app.admin import print_value
-from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import readable, report_done
 from quorate.errors import CallFailed, InvalidArgument, QuorateError
 

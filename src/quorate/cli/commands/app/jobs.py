@@ -11,7 +11,7 @@ import click
 
 from quorate import aio
 from quorate.cli import visible
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json, utc_time
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Unsupported

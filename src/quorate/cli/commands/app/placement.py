@@ -13,7 +13,7 @@ import click
 from quorate import aio
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json, report_done
 from quorate.cli.output.tables import aligned, console, fitted
 from quorate.errors import InvalidArgument

@@ -12,7 +12,8 @@ import click
 
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
-from quorate.cli.inputs.options import KEY, client_options
+from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import print_json, readable, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, Rejected

@@ -14,7 +14,7 @@ import click
 
 from quorate import aio
 from quorate.cli.commands.app.admin import app_argument, store_option
-from quorate.cli.inputs.options import client_options
+from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument

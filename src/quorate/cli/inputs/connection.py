@@ -1,0 +1,24 @@
+"""The options of commands that connect to a cluster."""
+
+from __future__ import annotations
+
+import click
+
+from quorate.cli.data.cluster_directory import running_url
+from quorate.cli.inputs.options import Seconds, combine, json_option
+from quorate.client.urls import VARIABLE
+
+__all__ = ["client_options", "url_option"]
+
+url_option = click.option(
+    "--url", envvar=VARIABLE, default=running_url, metavar="URL",
+    help="quorate://host:port,host:port.  [default: QUORATE_URL, or `quorate up` in this directory]",
+)  # fmt: skip
+client_options = combine(
+    url_option,
+    click.option(
+        "--timeout", type=Seconds(0.0, 86400.0, min_open=True), default=5.0, show_default=True,
+        help="Give up after this many seconds.",
+    ),
+    json_option,
+)  # fmt: skip
