@@ -86,12 +86,12 @@ def test_exit_codes_are_those_of_a_shell(tmp_path: Path) -> None:
     """This tests only the supervisor, without a cluster."""
     script = """
 import sys
-from quorate.cli._holding import Notifier, run_held
-from quorate.cli._supervisor import Supervisor
+from quorate.cli.processes.holding import Notifier, run_held
+from quorate.cli.processes.supervisor import Supervisor
 for command in (["no-such-program"], [sys.argv[1]], ["sh", "-c", "kill -9 $$"], ["sh", "-c", "exit 75"]):
     with Supervisor() as supervisor, Notifier() as notifier:
         settings = {"environment": {}, "remaining": lambda: 60.0, "lease": 60.0, "grace": 1.0}
-        print(run_held(supervisor, notifier, command, tell=lambda *event, **fields: None, **settings))
+        print(run_held(supervisor, notifier, command, report=lambda *event, **fields: None, **settings))
 """
     result = subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, capture_output=True, text=True)
     assert result.stdout.split() == ["127", "126", "137", "75"]
@@ -149,7 +149,10 @@ def test_second_command_waits_for_the_first(cluster: ProcessCluster, client: quo
 
 def test_timed_out_wait_has_the_requested_exit_code(cluster: ProcessCluster, client: quorate.Client) -> None:
     with client.election("over").campaign(b"another"):
-        run(cluster.url, "elect", "over", "--timeout", "0.1", "-E", "9", "--", "true", code=9)
+        done = run(cluster.url, "elect", "over", "--timeout", "0.1", "-E", "9", "--", "echo", "ran", code=9)
+        assert done.stdout == ""
+        report = inspect(cluster.url, "elect", "over")
+        assert ([holder["value"] for holder in report["holders"]], report["waiters"]) == (["another"], [])
 
 
 def test_ended_wait_leaves_the_queue(cluster: ProcessCluster, client: quorate.Client, tmp_path: Path) -> None:

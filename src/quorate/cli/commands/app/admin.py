@@ -1,0 +1,52 @@
+"""Options and helpers shared by the commands that manage an app."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, ParamSpec
+
+import click
+
+from quorate import aio
+
+if TYPE_CHECKING:  # the framework has optional dependencies
+    from quorate.app.admin.connection import Admin
+
+__all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "store_option"]
+
+P = ParamSpec("P")
+
+app_argument = click.argument("name", metavar="APP")
+store_option = click.option(
+    "--store", envvar="QUORATE_APP_STORE", default="cluster", metavar="URL",
+    help="postgresql://…, or cluster.  [default: QUORATE_APP_STORE, or cluster]",
+)  # fmt: skip
+
+
+def asynchronous(command: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    """Let click call a coroutine function."""
+
+    @functools.wraps(command)
+    def run(*arguments: P.args, **options: P.kwargs) -> None:
+        asyncio.run(command(*arguments, **options))
+
+    return run
+
+
+@asynccontextmanager
+async def connect_admin(name: str, url: str | None, timeout: float) -> AsyncIterator[Admin]:
+    """Connect to a cluster and one of its apps."""
+    from quorate.app.admin.connection import open_admin
+
+    async with aio.connect(url, timeout=timeout) as client, open_admin(client, name) as admin:
+        yield admin
+
+
+def print_value(value: Any, *, indent: int | None = 2) -> None:
+    """Print a user's value as JSON that cannot control a terminal."""
+    text = json.dumps(value, ensure_ascii=False, indent=indent)
+    click.echo(text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent))

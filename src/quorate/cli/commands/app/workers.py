@@ -1,0 +1,200 @@
+"""The processes of ``quorate app run``: a worker, and a supervisor of several workers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import logging
+import os
+import signal
+import subprocess
+import tempfile
+from collections.abc import Coroutine, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from quorate.app import App
+from quorate.cli.commands.app.health import supervisor_server, worker_server
+from quorate.cli.commands.app.loading import load
+from quorate.cli.commands.app.reload import watch_files
+from quorate.cli.processes.children import Child, signal_name, stop_all
+from quorate.cli.processes.signals import Signals
+from quorate.engine.python import python_module
+from quorate.errors import CallFailed, ConfigError
+from quorate.node.health import Health
+
+__all__ = ["WorkerSettings", "run_worker", "supervise", "worker_command"]
+
+POLL_SECONDS: Final = 0.2
+"""Seconds between checks of workers and files."""
+STOP_SECONDS: Final = 40.0
+"""The time that a worker has to hand over its keys. The worker itself gives up after 30 seconds."""
+EXIT_USAGE: Final = 2
+"""The exit code of a worker that will keep failing until its code or an option changes."""
+
+_log = logging.getLogger("quorate.cli")
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """The settings of a worker."""
+
+    target: str
+    url: str | None = None
+    name: str = ""
+    listen: str | None = None
+    advertise: str | None = None
+    zone: str | None = None
+    labels: tuple[str, ...] = ()
+    http: str | None = None
+    log_level: str = "info"
+    log_format: str = "text"
+
+    def numbered(self, number: int) -> WorkerSettings:
+        """Return the settings of one of several workers, with a different name and port."""
+        fields = dict(vars(self))
+        if self.name:
+            fields["name"] = f"{self.name}-{number + 1}"
+        if self.listen is not None:
+            host, _, port = self.listen.rpartition(":")
+            if port.isdecimal() and int(port):
+                fields["listen"] = f"{host}:{int(port) + number}"
+        return WorkerSettings(**fields)
+
+
+def run_worker(settings: WorkerSettings) -> None:
+    """Run a worker until SIGTERM or SIGINT, then hand over its keys."""
+    app = load(settings.target)
+    # After the import, so that this does nothing if the program configures logging itself.
+    logging.basicConfig(level=settings.log_level.upper(), handlers=logging.getLogger("quorate").handlers)
+    if settings.http is not None:
+        with contextlib.suppress(ConfigError):  # /metrics says what to install
+            app.enable_metrics()
+    try:
+        _run(_work(app, settings))
+    except CallFailed as error:  # a lifespan hook failed
+        _log.error("%s", error, exc_info=error.__cause__)
+        raise SystemExit(1) from None
+
+
+def _run(main: Coroutine[Any, Any, None]) -> None:
+    module: Any = asyncio
+    with contextlib.suppress(ImportError):  # running inside `except` would put this error before every traceback
+        module = importlib.import_module("uvloop")
+    module.run(main)
+
+
+async def _work(app: App, settings: WorkerSettings) -> None:
+    with contextlib.suppress(asyncio.CancelledError), _cancel_on_signal(), contextlib.ExitStack() as stack:
+        running = app.run(
+            settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
+            labels=settings.labels,
+        )  # fmt: skip
+        if settings.http is not None:
+            _log_address(stack.enter_context(worker_server(settings.http, running)))
+        async with running:
+            _log.info("worker started", extra={"fields": {"app": app.name, "worker": running.name, "pid": os.getpid()}})
+            try:
+                await asyncio.get_running_loop().create_future()
+            finally:
+                _log.info("worker stopping", extra={"fields": {"app": app.name, "worker": running.name}})
+
+
+def _log_address(server: Health) -> None:
+    if not server.address.startswith("unix:"):  # the system may have chosen the port
+        _log.info("serving HTTP", extra={"fields": {"address": server.address}})
+
+
+@contextlib.contextmanager
+def _cancel_on_signal() -> Iterator[None]:
+    """Cancel the current task on the first SIGTERM or SIGINT.
+
+    Ctrl-C reaches a worker twice, from the terminal and from the process that started it, so a later SIGTERM is
+    ignored. A later SIGINT exits immediately.
+    """
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None, "runs as a coroutine"
+    is_stopping = False
+
+    def stop(number: int) -> None:
+        nonlocal is_stopping
+        if not is_stopping:
+            is_stopping = True
+            task.cancel()
+        elif number == signal.SIGINT:
+            os._exit(128 + signal.SIGINT)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop, number)
+    yield  # the handlers stay until the loop ends, so that no signal interrupts the shutdown
+
+
+def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
+    """Return the command that starts ``quorate app run`` with these settings. It dies with this process."""
+    options = {
+        "--url": settings.url,
+        "--name": settings.name or None,
+        "--listen": settings.listen,
+        "--advertise": settings.advertise,
+        "--zone": settings.zone,
+        "--http": settings.http,
+        "--log-level": settings.log_level,
+        "--log-format": settings.log_format,
+    }
+    words = [f"{name}={value}" for name, value in options.items() if value is not None]
+    words += [f"--label={label}" for label in settings.labels]
+    return [*python_module("quorate"), "app", "run", *words, *extra, f"--parent={os.getpid()}", "--", settings.target]
+
+
+class _Worker(Child):
+    """A worker process."""
+
+    restart_seconds = 1.0
+
+    def __init__(self, settings: WorkerSettings) -> None:
+        self._command: Final = worker_command(settings)
+        super().__init__()
+
+    def spawn(self) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(self._command)
+
+    def handle_exit(self, code: int) -> bool:
+        if code == EXIT_USAGE:
+            return False
+        reason = {"signal": signal_name(-code)} if code < 0 else {"exit_code": code}
+        _log.warning("worker exited; restarting it", extra={"fields": {"pid": self.process.pid, **reason}})
+        return True
+
+
+def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
+    """Keep ``count`` workers running until SIGTERM or SIGINT; return the exit code.
+
+    If one worker exits with a usage error, all of them stop. With ``reload``, the supervisor keeps running instead, and
+    restarts all workers when a Python file under the current directory changes.
+    """
+    with Signals() as signals, contextlib.ExitStack() as stack:
+        numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
+        if settings.http is not None:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))
+            paths = [f"{folder}/{number}" for number in range(count)]
+            numbered = [replace(worker, http=f"unix:{path}") for worker, path in zip(numbered, paths, strict=True)]
+            _log_address(stack.enter_context(supervisor_server(settings.http, paths)))
+        changes = stack.enter_context(contextlib.closing(watch_files(POLL_SECONDS)))
+        if reload:
+            next(changes)  # watch before the workers read the files
+        workers = [_Worker(worker) for worker in numbered]
+        try:
+            while not signals.wait(POLL_SECONDS):
+                if reload and (changed := next(changes)):
+                    _log.info("restarting workers", extra={"fields": {"changed": changed[0]}})
+                    stop_all(workers, STOP_SECONDS)
+                    for worker in workers:
+                        worker.start()
+                for worker in workers:
+                    if worker.process.poll() == EXIT_USAGE and not reload:
+                        return EXIT_USAGE
+                    worker.restart_if_exited()
+        finally:
+            stop_all(workers, STOP_SECONDS)
+    return 0

@@ -1,0 +1,266 @@
+"""``quorate serve``: run one node until it gets a signal.
+
+This file reads the settings and starts the node and its health server. ``monitor`` has the main loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import resource
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from quorate.cli.commands.serve.monitor import NodeMonitor
+from quorate.cli.commands.serve.systemd import SystemdNotifier
+from quorate.cli.inputs.settings import MembersParam, PathParam, RaftParam, misspelled_variables, read_file, setting
+from quorate.cli.inputs.text import words
+from quorate.cli.output.logs import configure_logging
+from quorate.cli.processes.parent import ParentWatch, die_with_parent
+from quorate.cli.processes.signals import Signals
+from quorate.config import RaftConfig
+from quorate.errors import ConfigError, NoQuorum
+from quorate.node.membership import first_members
+from quorate.node.metrics import metrics_available
+from quorate.node.node import NativeNode
+from quorate.storage.directory import Identity
+
+if TYPE_CHECKING:
+    from quorate.node.health import Health
+
+__all__ = ["serve"]
+
+SPARE_DESCRIPTORS: Final = 1024
+"""File descriptors for everything except clients: members, the log, and snapshots."""
+
+FILE_SETTINGS: Final = {
+    "name": str,
+    "join": str,
+    "listen": str,
+    "max_clients": int,
+    "data_dir": str,
+    "durability": str,
+    "secret": str,
+    "insecure": bool,
+    "http": str,
+    "log_level": str,
+    "log_format": str,
+}
+
+
+def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None) -> None:
+    if value is not None:
+        ctx.default_map = {**(ctx.default_map or {}), **read_file(value, FILE_SETTINGS)}
+
+
+@click.command()
+@setting(
+    "--config", type=PathParam(exists=True, dir_okay=False), is_eager=True,
+    expose_value=False, callback=_load_config, metavar="FILE", help="TOML file with these settings.",
+)  # fmt: skip
+@setting("--name", required=True, help="Name of this node.")
+@setting(
+    "--members", type=MembersParam(), metavar="A=HOST:PORT,…",
+    help="All members at the first start, including this node; the same on each node.  [default: this node alone]",
+)  # fmt: skip
+@setting(
+    "--join", metavar="ADDRESS,…",
+    help="Use instead of --members: addresses of a running cluster that this node will be added to.",
+)  # fmt: skip
+@setting(
+    "--listen", metavar="ADDRESS",
+    help="host:port, [IPv6]:port or unix:/path.  [default: this node's address in --members]",
+)  # fmt: skip
+@setting("--data-dir", type=PathParam(), help="Directory for the data.")
+@setting(
+    "--durability", type=click.Choice(["fsync", "memory"], case_sensitive=False), default="fsync",
+    show_default=True, help="With memory, nothing is stored on disk.",
+)  # fmt: skip
+@setting(
+    "--secret", type=PathParam(dir_okay=False), metavar="FILE",
+    help="File with the cluster secret (quorate secret new FILE), the same on each node.",
+)  # fmt: skip
+@setting("--insecure", is_flag=True, help="Accept connections without a secret, even from other hosts.")
+@setting(
+    "--max-clients", type=click.IntRange(0, 65536), default=4096, show_default=True,
+    help="Maximum number of client connections.",
+)  # fmt: skip
+@setting("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics at this address.")
+@setting(
+    "--raft", type=RaftParam(), multiple=True,
+    help="Raft setting, such as heartbeat_ms=100. Can be repeated.",
+)  # fmt: skip
+@setting(
+    "--log-level", type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
+    default="info", show_default=True,
+)  # fmt: skip
+@setting(
+    "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), default="text",
+    show_default=True, help="Log as key=value lines or as JSON, on standard error.",
+)  # fmt: skip
+@click.option("--attend", type=(int, int), hidden=True, help="Descriptor and process of `quorate up`.")
+def serve(
+    name: str,
+    members: dict[str, str] | None,
+    join: str | None,
+    listen: str | None,
+    data_dir: Path | None,
+    durability: str,
+    secret: Path | None,
+    insecure: bool,
+    max_clients: int,
+    http: str | None,
+    raft: tuple[tuple[str, Any], ...],
+    log_level: str,
+    log_format: str,
+    attend: tuple[int, int] | None,
+) -> None:
+    """Run one node until SIGTERM or SIGINT.
+
+    Each setting comes from its flag, then from its environment variable (QUORATE_NAME, QUORATE_MEMBERS,
+    QUORATE_DATA_DIR, …), then from the TOML file of --config.
+
+    Exit codes: 0 after a signal; 1 the node failed, and the last line says why; 2 a setting is invalid.
+    """
+    if attend is not None:
+        die_with_parent(attend[1])
+    log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
+    for variable, known in misspelled_variables(click.get_current_context().command):
+        log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
+    node = make_node(
+        name, members, join, listen=listen, data_dir=data_dir, durability=durability, secret=secret,
+        insecure=insecure, max_clients=max_clients, config=RaftConfig(**dict(raft)),
+    )  # fmt: skip
+    raise_descriptor_limit(2 * max_clients + SPARE_DESCRIPTORS)  # a client may use two
+    with Signals() as signals, contextlib.ExitStack() as stack:
+        started = threading.Event()
+        if http is not None:
+            # Start this first, because loading a large store can outlast an orchestrator's liveness probe.
+            stack.enter_context(_health_server(http, node, started))
+            if not metrics_available():
+                log.warning("/metrics needs prometheus-client: pip install prometheus-client")
+        with explaining_os_errors(data_dir):
+            stack.enter_context(node)
+        started.set()
+        if attend is not None:
+            ParentWatch(
+                attend[0], status=node.status, barrier=lambda seconds: node.barrier(timeout=seconds), stop=signals.wake
+            )
+        code = NodeMonitor(node, log, SystemdNotifier(), secret).run(signals)
+    raise SystemExit(code)
+
+
+def _health_server(address: str, node: NativeNode, started: threading.Event) -> Health:
+    def ready(seconds: float) -> None:
+        if not started.is_set():
+            raise NoQuorum("the node is starting")
+        node.wait_ready(timeout=seconds)
+
+    from quorate.node.health import Health  # importing an HTTP server adds a third to a node's startup time
+
+    return Health(
+        address,
+        live=lambda: node.running or not started.is_set(),
+        ready=ready,
+        status=node.status,
+    )
+
+
+def raise_descriptor_limit(wanted: int) -> None:
+    """Raise the limit of open files to ``wanted``, or as far as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        with contextlib.suppress(OSError, ValueError):  # some systems allow less than their hard limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def make_node(
+    name: str,
+    members: Mapping[str, str] | None,
+    join: str | None,
+    *,
+    listen: str | None,
+    data_dir: Path | None,
+    durability: str,
+    secret: Path | None = None,
+    insecure: bool,
+    max_clients: int,
+    config: RaftConfig,
+) -> NativeNode:
+    """Return the node for these settings, or raise ConfigError that says which setting to change."""
+    identity = Identity.of(data_dir)
+    if identity is not None and members is not None:
+        join = None  # both matter only at the first start
+    if join and members is not None:
+        raise ConfigError("use either --members (all nodes of a new cluster) or --join (a running cluster), not both")
+    if join and listen is None:
+        raise ConfigError("--join needs --listen HOST:PORT, where the other members reach this node")
+    if join:
+        node_id, numbered = None if identity is None else identity.node, dict[int, tuple[str, str]]()
+    else:
+        node_id, numbered = first_members(
+            name, _members_with_self(name, members, listen, is_new=identity is None), identity
+        )
+    if durability == "fsync" and data_dir is None:
+        raise ConfigError("no data directory; set --data-dir DIR, or --durability memory to store nothing")
+    if durability == "memory" and data_dir is not None:
+        raise ConfigError("--data-dir has no effect with --durability memory, which stores nothing; omit one of them")
+    return NativeNode(
+        name,
+        node_id,
+        numbered,
+        join=words(join or ""),
+        data_dir=data_dir,
+        durability="memory" if durability == "memory" else "fsync",
+        listen=listen or "",
+        config=config,
+        secret=secret,
+        insecure=insecure,
+        max_clients=max_clients,
+    )
+
+
+def _members_with_self(
+    name: str, members: Mapping[str, str] | None, listen: str | None, *, is_new: bool
+) -> Mapping[str, str]:
+    """Return the members, including this node. After its first start, --listen can replace its entry in the list."""
+    if members is None:
+        if listen is None:
+            raise ConfigError(
+                "no address; set --members NAME=HOST:PORT,… (all nodes), or --listen HOST:PORT for a single node"
+            )
+        return {name: listen}
+    if name in members:
+        return members
+    if is_new or listen is None:
+        raise ConfigError(
+            f"node {name!r} is not one of the members {', '.join(sorted(members))}; set --name to one of them, or "
+            f"add {name}=HOST:PORT to --members on every node; to join a running cluster, use --join"
+        )
+    return {**members, name: listen}
+
+
+@contextlib.contextmanager
+def explaining_os_errors(data_dir: Path | None) -> Iterator[None]:
+    """Turn an OS error about the data directory into a ConfigError with advice."""
+    try:
+        yield
+    except OSError as error:
+        path = error.filename or data_dir
+        advice = {
+            errno.EACCES: "make it accessible to the user that runs quorate, or choose another --data-dir",
+            errno.EPERM: "make it accessible to the user that runs quorate, or choose another --data-dir",
+            errno.EROFS: "the file system is read-only; choose another --data-dir",
+            errno.ENOTDIR: "a file has this name; choose another --data-dir",
+            errno.EEXIST: "a file has this name; choose another --data-dir",
+            errno.ENOSPC: "free some disk space, then start again",
+        }.get(error.errno or 0)
+        if advice is None:
+            raise
+        raise ConfigError(f"{path}: {error.strerror}; {advice}") from error

@@ -1,0 +1,61 @@
+"""Options and parameter types that several commands share. This module imports only click, so it loads quickly."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+__all__ = ["KEY", "Seconds", "combine", "console_option", "json_option"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class KeyType(click.ParamType[bytes] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]
+    """A key, a name or a value: the exact bytes from the shell, even if they are not UTF-8."""
+
+    name = "text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes:
+        return os.fsencode(value)
+
+
+KEY: Final = KeyType()
+
+
+class Seconds(click.FloatRange):
+    """A duration in seconds, or with its unit: ``90``, ``500ms``, ``1.5h``."""
+
+    UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and (match := re.fullmatch(r"\s*(\d*\.?\d+)\s*([a-z]+)\s*", value.lower())):
+            number, unit = match.groups()
+            if unit not in self.UNITS:
+                self.fail(
+                    f"{value!r} has the unknown unit {unit!r}; write seconds, or one of {', '.join(self.UNITS)}",
+                    param,
+                    ctx,
+                )
+            value = float(number) * self.UNITS[unit]
+        return super().convert(value, param, ctx)
+
+
+def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that adds all these options, in this order."""
+
+    def decorate(function: F) -> F:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+console_option = click.option(
+    "--console", "with_console", is_flag=True, help="Also start a read-only web console, and print its link."
+)
