@@ -22,7 +22,7 @@ import quorate
 import quorate.app as q
 from quorate.app.hosting.traffic import Meter
 from quorate.app.model.slots import slot_of
-from quorate.cli.console import console_beside
+from quorate.cli.processes.console import console_process
 from quorate.testing import ProcessCluster
 
 PAGES = ("/", "/app", "/component", "/component?search=0000500", "/jobs", "/coordination?prefix=.quorate/app/b/state/")
@@ -51,7 +51,7 @@ def start(stack: contextlib.ExitStack, keys: int) -> httpx.Client:
     stack.callback(stack.enter_context(subprocess.Popen(command, cwd=Path(__file__).parent)).kill)
     with app.connect_sync(url) as running:
         running.call(Cart.at("", timeout=60).nothing())
-    link = stack.enter_context(console_beside(url))
+    link = stack.enter_context(console_process(url))
     with quorate.connect(url, timeout=60) as cluster:
         client = cluster.namespace(".quorate/app/b/")
         for first in range(0, keys, 1000):

@@ -21,7 +21,7 @@ from quorate.app.admin import operations
 from quorate.app.hosting import agenda, host, neighbor, problems
 from quorate.app.placement import membership, plan
 from quorate.app.state.cluster import ClusterStore
-from quorate.cli.app import status
+from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
 
 PATIENCE = 40.0

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from app.service import Counter, app
 from cli.running import PATIENCE, Command, until
 from quorate import CallFailed
-from quorate.cli._app_reload import watch_files
+from quorate.cli.commands.app.reload import watch_files
 
 
 @pytest.fixture

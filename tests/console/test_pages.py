@@ -19,7 +19,7 @@ from quorate import aio
 from quorate.app.hosting import traffic
 from quorate.app.sync import SyncRunning
 from quorate.backends.urls import is_service_url
-from quorate.cli.status import look
+from quorate.cli.commands.status import query_members
 from quorate.testing import ProcessCluster
 
 httpx = pytest.importorskip("httpx")
@@ -33,7 +33,7 @@ PAGES = ("/", "/app", "/component", "/jobs", "/coordination")
 def visit(url, allow_actions=True):
     """Serve a console in a thread, and yield an HTTP client that has opened its link."""
     started = Future()
-    survey = None if is_service_url(url) else lambda: look(url, PATIENCE)
+    survey = None if is_service_url(url) else lambda: query_members(url, PATIENCE)
 
     async def serve():
         async with (
@@ -231,7 +231,7 @@ def test_nearly_full_store_raises_an_alarm():
 
 @pytest.mark.native
 def test_status_of_an_older_node_is_shown(url, monkeypatch):
-    [member] = look(url, PATIENCE)
+    [member] = query_members(url, PATIENCE)
     del member["store"]["keys"], member["store"]["bytes"]
     monkeypatch.setitem(globals(), "look", lambda *_: [dict(member)])
     with visit(url) as http:

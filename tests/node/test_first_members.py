@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate.cli.serve import make_node
+from quorate.cli.commands.serve import make_node
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, StorageError
 from quorate.node.membership import first_members

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli import main
-from quorate.cli import sim as sim_command
+from quorate.cli.commands import sim as sim_command
 from quorate.testing import PROFILES
 from quorate.testing.simulation import seeds
 
