@@ -104,7 +104,7 @@ wait_in_greenlet: Callable[[Answer, float | None], Any] | None = None
 """Replaces :meth:`Answer.wait` in a program that gevent has patched: see `client/greenlets.py`."""
 
 
-def wait_for(answer: Answer, timeout: float) -> Any:
+def wait_for(answer: Answer, timeout: float | None) -> Any:
     """Wait for an answer in a thread or a greenlet; see :meth:`Answer.wait`."""
     return answer.wait(timeout) if wait_in_greenlet is None else wait_in_greenlet(answer, timeout)
 

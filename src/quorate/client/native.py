@@ -242,11 +242,14 @@ class NativeBackend:
 
     def direct_session(self, command: bytes) -> NativeSession | None:
         """See :class:`~quorate.client.backend.Backend`."""
+        if len(command) > VALUE_BYTES:
+            return None
+        # Every put comes here, so the usual case makes as few calls as it can. A closed client has no pools.
+        pooled: Any = self._pools.get(0.0)
+        if pooled is not None and pooled[0] is self._engine() and pooled[1].state == "open":
+            return pooled[1]  # type: ignore[no-any-return]
         self._check_open()
-        session: NativeSession | None = None
-        if len(command) <= VALUE_BYTES:
-            session = self._default_session()  # type: ignore[assignment]
-        return session
+        return cast("NativeSession", self._default_session())
 
     def write_many(
         self, commands: Sequence[bytes], timeout: float, client_session: ClientSession | None = None

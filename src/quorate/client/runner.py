@@ -70,7 +70,9 @@ class AsyncRunner:
         self, session: ClientSession, command: bytes, timeout: float, convert: Callable[[int, bytes], T]
     ) -> asyncio.Future[T]:
         """Submit a command to a session, and return a future for its converted result."""
-        loop, completions = self._attach_to_loop()
+        loop, completions = asyncio.get_running_loop(), self._completions
+        if loop is not self._loop or completions is None:
+            loop, completions = self._attach_to_loop()
         future: asyncio.Future[T] = loop.create_future()
         if completions.waiting < CORK_ABOVE:
             session.submit(command, timeout).attach(completions, future, convert)

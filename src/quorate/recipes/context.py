@@ -90,7 +90,18 @@ class ThreadRunner:
             raise
 
     def write(self, backend: Backend, command: bytes, timeout: float) -> int:
-        """Send a command of its own, and return the revision."""
+        """Send a command of its own, and return the revision. Like :meth:`TaskRunner.write`, this avoids a flow."""
+        session = backend.direct_session(command)
+        if session is not None:
+            begun = time.monotonic()
+            try:
+                return revision_of(*wait_for(session.submit(command, timeout), None))
+            except QuorateError as error:
+                rest_if_over()
+                if not isinstance(error, SessionLost):
+                    raise
+                timeout -= time.monotonic() - begun
+                check_repeatable(error, timeout)
         return checked(self.run(backend.write(command, timeout))).revision
 
     def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:
@@ -135,7 +146,6 @@ class TaskRunner:
 
         A flow does the same at twice the price, and programs await thousands of writes at a time.
         """
-        self.attach()
         session = backend.direct_session(command)
         if session is not None:
             begun = time.monotonic()
