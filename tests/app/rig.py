@@ -111,6 +111,8 @@ class Link:
         self.flowing = asyncio.Event()
         self.flowing.set()
         self.is_refusing = self.drops_replies = False
+        self._callers = set()
+        self._delay = None
         return self
 
     async def __aexit__(self, *exception):
@@ -126,8 +128,26 @@ class Link:
         for writer in self._writers:
             writer.transport.abort()
 
+    def reset_callers(self):
+        """Break all connections on the side of their callers. The worker does not notice while requests are delayed."""
+        for writer in self._callers:
+            writer.transport.abort()
+
+    @contextlib.contextmanager
+    def delay_requests(self):
+        """Yield a gate at which the requests wait that arrive during the block."""
+        self._delay = Gate()
+        yield self._delay
+        self._delay = None
+
+    @property
+    def connections(self):
+        """The number of connections that are open on at least one side."""
+        return sum(not relay.done() for relay in self._relays)
+
     async def _relay(self, from_caller, to_caller):
         self._relays.add(asyncio.current_task())
+        self._callers.add(to_caller)
         with contextlib.closing(to_caller), contextlib.suppress(OSError):
             from_worker, to_worker = await asyncio.open_connection(*self._port.getsockname())
             await asyncio.gather(self._copy(from_caller, to_worker), self._copy(from_worker, to_caller, is_reply=True))
@@ -138,6 +158,8 @@ class Link:
             while not self.is_refusing and (data := await reader.read(1 << 18)):
                 if is_reply and self.drops_replies:
                     continue
+                if self._delay is not None and not is_reply:
+                    await self._delay.wait()
                 if not self.flowing.is_set():
                     await self.flowing.wait()
                     with contextlib.suppress(asyncio.TimeoutError):  # deliver the backlog in one piece

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import os
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias, final
 
@@ -208,6 +209,8 @@ class Peers:
         self._app = app
         self._name = name
         self._secret = secret
+        self._id = os.urandom(16)
+        self._numbers = itertools.count(1)
         self._deadlines = deadlines
         self.here: Peer | None = None
         self.by_worker: Final[dict[str, Peer]] = {}
@@ -239,7 +242,7 @@ class Peers:
 
     async def probe(self, name: str, address: str) -> None:
         """Check that a worker accepts a new connection. Raises Unreachable."""
-        (await self._handshake(Peer(name, address, self._deadlines))).close()
+        (await self._handshake(Peer(name, address, self._deadlines), b"")).close()
 
     async def connect(self, name: str, address: str, timeout: float | None = None) -> Peer:
         """Return a connected peer; waits if the connection is being opened already. Raises Unreachable."""
@@ -270,12 +273,12 @@ class Peers:
 
     async def _open(self, name: str, address: str) -> Peer:
         peer = Peer(name, address, self._deadlines)
-        peer.channel = await self._handshake(peer)
+        peer.channel = await self._handshake(peer, self._id)
         if peer.channel.open:
             self._peers[address] = peer
         return peer
 
-    async def _handshake(self, peer: Peer) -> Connection:
+    async def _handshake(self, peer: Peer, caller: bytes) -> Connection:
         loop, name, address = asyncio.get_running_loop(), peer.name, peer.address
         challenged: asyncio.Future[Challenge] = loop.create_future()
 
@@ -320,7 +323,8 @@ class Peers:
                 f"{VERSION}: run the same version of quorate"
             )
         connection.trusted = True
-        connection.greet(Hello(self._app, self._name, compute_proof(self._secret, challenge.nonce, self._app)))
+        proof = compute_proof(self._secret, challenge.nonce, self._app)
+        connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers)))
         return connection
 
     def check(self, addresses: Callable[[], set[str]]) -> None:

@@ -54,6 +54,8 @@ class Server:
         self._new_receiver = accept
         self._server: asyncio.Server | None = None
         self._connections: dict[Connection, Receiver] = {}
+        self._latest: dict[bytes, tuple[int, Connection]] = {}
+        """The open connection of each caller, with its number."""
         self._disconnected: asyncio.Future[None] | None = None
         """Set when the goodbye is sent, and done when all peers have disconnected."""
 
@@ -77,20 +79,24 @@ class Server:
 
     def _accept(self) -> Connection:
         nonce: Final = os.urandom(16)
+        caller = b""
 
         def greeted(connection: Connection, greeting: Greeting) -> None:
+            nonlocal caller
             if isinstance(greeting, Hello) and hmac.compare_digest(
                 greeting.proof, compute_proof(self._secret, nonce, self._app)
             ):
                 connection.trusted = True
                 connection.peer = f"{greeting.name} ({connection.peer})"
+                if caller := greeting.caller:
+                    self._keep_latest(caller, greeting.number, connection)
                 if self._disconnected is not None:  # it connected after the goodbye was sent
                     connection.send(End(0))
             else:
                 connection.abort(f"it does not know the secret of the app {self._app!r}")
 
         def received(messages: list[Message]) -> None:
-            if self._disconnected is None:  # otherwise the goodbye says that they were not started
+            if self._disconnected is None and connection.open:  # the goodbye says that later ones never start
                 receiver.receive(messages)
 
         def opened(connection: Connection) -> None:
@@ -103,6 +109,8 @@ class Server:
 
         def closed(connection: Connection) -> None:
             self._connections.pop(connection, None)
+            if caller in self._latest and self._latest[caller][1] is connection:
+                del self._latest[caller]
             if self._disconnected is not None and not self._connections and not self._disconnected.done():
                 self._disconnected.set_result(None)
             receiver.close()
@@ -114,6 +122,20 @@ class Server:
         connection = Connection(greeted, received, closed, opened)
         receiver = self._new_receiver(connection)
         return connection
+
+    def _keep_latest(self, caller: bytes, number: int, connection: Connection) -> None:
+        """End the connection that a caller has given up, although this side may not have noticed that.
+
+        A call could still be on its way there. If its repetition stores nothing, because it raises or changes nothing,
+        no kept result would stop the delayed attempt from taking effect after the caller has been told otherwise.
+        """
+        former_number, former = self._latest.get(caller, (0, None))
+        if number > former_number:
+            self._latest[caller] = (number, connection)
+        outdated = former if number > former_number else connection
+        if outdated is not None:
+            outdated.abort("it has opened a new connection")
+            self._connections[outdated].close()
 
     async def stop(self) -> None:
         """Stop listening and send a goodbye: calls that peers have sent and this worker has not answered were not

@@ -93,6 +93,10 @@ class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
     app: str
     name: str
     proof: bytes
+    caller: bytes = b""
+    """A random id of the connecting side, if the connection is for calls."""
+    number: int = 0
+    """The connection replaces those of the same caller with a lower number."""
 
 
 class Extra(msgspec.Struct, array_like=True, gc=False):
