@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import subprocess
+import sys
 import time
 
 import pytest
@@ -227,3 +230,39 @@ async def test_message_that_is_sent_during_a_retry_is_delivered(rig):
     await mailbox.at("a").post("b", [2])
     gate.open()
     await until(inbox.at("b").received, [1, 2])
+
+
+@rigged
+async def test_messages_of_a_component_that_was_removed_and_added_again_arrive(rig):
+    mailbox, inbox = declare(rig)
+    await rig.start()
+    await mailbox.at("a").post("b", [1, 2])
+    await until(lambda: rig.count_rows("timed"), 0)
+    await rig.stop()
+    arguments = ["app", "remove", "rig", "Mailbox", "--yes", "--url", rig.url]
+    await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "quorate", *arguments], check=True)
+    await rig.start()
+    await mailbox.at("a").post("b", [3])
+    await until(lambda: rig.count_rows("timed"), 0)
+    assert await inbox.at("b").received() == [1, 2, 3]
+
+
+@rigged
+async def test_message_of_the_largest_size_is_set_aside_too(rig, monkeypatch):
+    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 2)
+
+    @rig.app.sharded(slots=1)
+    class Archive(Counter):
+        @q.call(idempotent=True)
+        async def post(self, size: int) -> None:
+            await self.send(Archive.at("b").store, bytes(size))
+            await self.send(Archive.at("b").add, 1)
+
+        @q.call(idempotent=True)
+        async def store(self, scan: bytes) -> None:
+            raise ValueError("ü" * 1000)
+
+    await rig.start()
+    await Archive.at("a").post(rig.worker.store.value_max - 100)
+    await until(Archive.at("b").get, 1)
+    assert await rig.count_rows("entries/Archive/failed") == 1

@@ -85,10 +85,8 @@ class Outbox:
             except QuorateError as error:
                 failure = error
                 if _is_caused_by_message(error):
-                    message = msgspec.structs.replace(
-                        message, failures=message.failures + 1, error=str(error)[:ERROR_MAX]
-                    )
-                    changes.add(msgspec.structs.replace(entry, value=msgspec.msgpack.encode(message)))
+                    value = _count_failure(message, error, storage.store.value_max)
+                    changes.add(msgspec.structs.replace(entry, value=value))
                 break
             changes.remove_message(entry.name)
             if is_skipped:
@@ -119,6 +117,13 @@ class Outbox:
         call = Call(0, method.path, message.key, slot, 0, seconds, message.arguments, (), (message.id, 0, 0), extra)
         reference = self._caller.reference(definition, message.key, slot, seconds)
         return msgspec.msgpack.decode(await self._caller.send(reference, method, call), type=bool)
+
+
+def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:
+    """Return a stored message with one more failure. The text of the error is left out if it does not fit."""
+    message = msgspec.structs.replace(message, failures=message.failures + 1, error=str(error)[:ERROR_MAX])
+    data = msgspec.msgpack.encode(message)
+    return data if len(data) <= bytes_max else msgspec.msgpack.encode(msgspec.structs.replace(message, error=""))
 
 
 def _is_caused_by_message(error: QuorateError) -> bool:

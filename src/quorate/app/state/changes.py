@@ -60,12 +60,15 @@ class Changes:
         if self.generations:
             fields["generations"] = {**(head.generations or {}), **self.generations}
         if self.messages or self.delivered:
-            for sequence, message in enumerate(self.messages, head.sent + 1):
+            # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
+            # with this name, whose component was removed, and would take lower ones for duplicates.
+            last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
+            for sequence, message in enumerate(self.messages, last + 1):
                 # It is due at once, also by the clock of the next owner.
                 self.add(
                     Entry("message", message_name(address, message, sequence), msgspec.msgpack.encode(message), 0.0)
                 )
-            fields["sent"] = head.sent + len(self.messages)
+            fields["sent"] = last + len(self.messages)
             fields["unsent"] = head.unsent + len(self.messages) - self.delivered
         if not fields:
             return head
