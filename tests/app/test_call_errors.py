@@ -11,9 +11,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 import quorate.app as q
-from app.rig import Counter, Gate, rigged, until
+from app.rig import PATIENCE, Counter, Gate, rigged, until
 from quorate import (
     CallFailed,
+    ConfigError,
     ConnectionLost,
     Indeterminate,
     InvalidArgument,
@@ -21,6 +22,7 @@ from quorate import (
     NotHappened,
     Overloaded,
     QuorateError,
+    RequestTimeout,
     Unreachable,
 )
 
@@ -104,6 +106,78 @@ async def test_stored_call_does_not_seem_to_have_raised_when_its_repetition_cann
     with contextlib.suppress(Indeterminate):
         await Cart.at("a").add(10)
     assert await Cart.at("a").get() == 10
+
+
+@pytest.mark.parametrize("error", [ConfigError, NoQuorum])
+@rigged
+async def test_refused_commit_does_not_deny_the_nested_call_before_it(rig, error):
+    @rig.app.sharded(slots=1)
+    class Cart(Counter):
+        @q.call(idempotent=True)
+        async def work(self) -> int:
+            await Cart.at("b").add(1)
+            if await self.add(1) == 1 and len(rig.store.commits) == 1:
+                rig.store.hold_next_commit(error=error("injected"), is_stored=False).open()
+            return self.total
+
+    await rig.start(tapped=True)
+    assert (await Cart.at("a").work(), await Cart.at("b").get()) == (1, 1)
+
+
+@pytest.mark.parametrize("refusal", ["error", "result"])
+@rigged
+async def test_delayed_attempt_does_not_take_effect_after_its_repetition_was_answered(rig, refusal):
+    @rig.app.sharded(slots=1)
+    class Account(Counter):
+        @q.call(idempotent=True)
+        async def withdraw(self, cents: int) -> bool:
+            if self.total >= cents:
+                await self.add(-cents)
+                return True
+            if refusal == "error":
+                raise ValueError("insufficient")
+            return False
+
+    await rig.start()
+    account = Account.at("a")
+    await account.get()
+    with rig.link.delay_requests() as delay:
+        withdrawal = asyncio.ensure_future(account.withdraw(10))
+        await delay.reached()
+    rig.link.reset_callers()
+    with contextlib.suppress(CallFailed):
+        assert await withdrawal is False
+    await account.add(100)
+    delay.open()
+    await until(lambda: rig.link.connections, 1)
+    assert await account.get() == 100
+
+
+@pytest.mark.parametrize("error", [NoQuorum, RequestTimeout])
+@pytest.mark.parametrize("kind", ["idempotent", "read", "plain"])
+@pytest.mark.parametrize("operation", ["get", "scan", "load"])
+@rigged
+async def test_call_that_may_be_repeated_waits_for_a_store_that_cannot_be_read(rig, operation, kind, error):
+    decorator = {"idempotent": q.call(idempotent=True), "read": q.read, "plain": q.call}[kind]
+
+    @rig.app.sharded(slots=1)
+    class Stock(q.Component[str]):
+        @decorator
+        async def count(self) -> int:
+            items = self.state.map("items", int)
+            return await items.get("bolts", default=7) + len([item async for item in items.items()])
+
+    async def fail_once(*arguments):
+        delattr(rig.store, operation)
+        raise error("injected")
+
+    await rig.start(tapped=True)
+    setattr(rig.store, operation, fail_once)
+    if kind == "plain":
+        with pytest.raises(CallFailed, match="injected"):
+            await Stock.at("a", timeout=PATIENCE).count()
+    assert await Stock.at("a", timeout=PATIENCE).count() == 7
+    assert operation not in vars(rig.store)
 
 
 # Nothing that user code raises ends the worker

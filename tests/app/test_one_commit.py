@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 from datetime import timedelta
 from pathlib import Path
@@ -14,6 +15,7 @@ from app import teller
 from app.rig import PATIENCE, Counter, Gate, rigged, run_with_rig, until
 from backends.servers import Cluster, Unavailable
 from quorate import CallFailed, ConnectionLost, InvalidArgument, NoQuorum, NotHappened, QuorateError
+from quorate.app.state import view
 
 
 @rigged
@@ -59,6 +61,63 @@ async def test_instance_is_replaced_only_when_its_writes_are_dropped(rig):
     assert list(map(type, outcomes[:2])) == [CallFailed, CallFailed]
     assert outcomes[2:] == [1, 2]
     assert reasons == ["failed"]
+
+
+@pytest.mark.parametrize("write", ["value", "item", "item key", "outbox", "message", "reminder"])
+@rigged
+async def test_instance_is_replaced_when_its_first_write_is_refused(rig, write, monkeypatch):
+    monkeypatch.setattr(view, "OUTBOX_MAX", 0)
+
+    @rig.app.sharded(slots=1)
+    class Account(Counter):
+        @q.call(idempotent=True)
+        async def pay(self) -> None:
+            self.total -= 1
+            await {
+                "value": lambda: self.state.put(object()),
+                "item": lambda: self.state.map("paid", int).put("a", object()),
+                "item key": lambda: self.state.map("paid", int).delete("a" * 1000),
+                "outbox": lambda: self.send(Account.at("b").add, 1),
+                "message": lambda: self.send(Account.at("b").add, "one"),
+                "reminder": lambda: self.remind("\udc80", after=1),
+            }[write]()
+
+    await rig.start()
+    await Account.at("a").add(10)
+    with pytest.raises(CallFailed, match=r"raised (InvalidArgument|Overloaded)"):
+        await Account.at("a").pay()
+    assert await Account.at("a").peek() == 10
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+@pytest.mark.parametrize("handling", ["fallback", "retry"])
+@rigged
+async def test_middleware_cannot_commit_half_of_a_method(rig, handling, has_written):
+    attempts = []
+
+    @rig.app.middleware
+    async def forgive(call, proceed):
+        try:
+            return await proceed()
+        except ConnectionError:
+            return await proceed() if handling == "retry" else None
+
+    @rig.app.sharded(slots=1)
+    class Account(Counter):
+        @q.call(idempotent=True)
+        async def pay(self) -> None:
+            attempts.append(None)
+            if has_written:
+                await self.add(-10)
+            if len(attempts) == 1:
+                raise ConnectionError("the bank is away")
+            await self.send(Account.at("b").add, 10)
+
+    await rig.start()
+    with pytest.raises(CallFailed, match="the bank is away") if has_written else contextlib.nullcontext():
+        await Account.at("a").pay()
+    assert await Account.at("a").get() == 0
+    assert len(attempts) == (2 if handling == "retry" and not has_written else 1)
 
 
 @rigged

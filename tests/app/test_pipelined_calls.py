@@ -10,7 +10,8 @@ import pytest
 
 import quorate.app as q
 from app.rig import Counter, Gate, rigged, until
-from quorate import CallFailed, ConnectionLost, NoQuorum, NotHappened
+from quorate import CallFailed, ConnectionLost, LimitExceeded, NoQuorum, NotHappened, Overloaded
+from quorate.app.state import view
 
 
 async def run_ahead(rig, **fate):
@@ -147,3 +148,30 @@ async def test_merged_commits_stay_within_the_limits_of_the_store(rig, calls, si
 
     await rig.start()
     assert sorted(await asyncio.gather(*(Archive.at("a").scan() for _ in range(calls)))) == list(range(1, calls + 1))
+
+
+@rigged
+async def test_call_whose_write_was_refused_does_not_show_state_that_is_lost(rig, monkeypatch):
+    monkeypatch.setattr(view, "OUTBOX_MAX", 0)
+    gate = Gate()
+
+    @rig.app.sharded(slots=1, pipeline=True)
+    class Hits(Counter):
+        @q.call(idempotent=True)
+        async def report(self) -> int:
+            with contextlib.suppress(Overloaded):
+                await self.send(Hits.at("b").add, 1)
+            await gate.wait()
+            return self.total
+
+    await rig.start(tapped=True)
+    commit = rig.store.hold_next_commit(error=LimitExceeded("injected"), is_stored=False)
+    write = asyncio.ensure_future(Hits.at("a").add(1))
+    await commit.reached()
+    report = asyncio.ensure_future(Hits.at("a").report())
+    await gate.reached()
+    commit.open()
+    with pytest.raises(CallFailed):
+        await write
+    gate.open()
+    assert await report == 0

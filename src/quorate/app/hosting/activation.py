@@ -127,15 +127,18 @@ class Activation(Turns):
 
     async def remind(self, name: str, after: Duration | None, at: datetime | None) -> None:
         """See :meth:`Component.remind`."""
+        self.state.attempted_writes += 1
         due = reminders.due_time(self.owned.definition, self.facilities.runtime.clock.now(), after, at)
         await self.state.set_reminder(reminders.encode_name(name), due)
 
     async def forget(self, name: str) -> None:
         """See :meth:`Component.forget`."""
+        self.state.attempted_writes += 1
         await self.state.set_reminder(reminders.encode_name(name), None)
 
     async def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         """See :meth:`Component.send`."""
+        self.state.attempted_writes += 1
         now = self.facilities.runtime.clock.now()
         await self.state.send(outbox.new_message(self.owned.definition, method, arguments, named, now))
 

@@ -24,15 +24,7 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
-from quorate.errors import (
-    CallFailed,
-    Indeterminate,
-    InvalidArgument,
-    LimitExceeded,
-    NotHappened,
-    QuorateError,
-    RequestTimeout,
-)
+from quorate.errors import CallFailed, Indeterminate, InvalidArgument, LimitExceeded, QuorateError, RequestTimeout
 
 __all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream"]
 
@@ -82,7 +74,7 @@ class Incoming(Invocation):
         if error is None:
             self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result)), self.open_calls > 0))
             return
-        if self.has_called and isinstance(error, (NotHappened, InvalidArgument)):
+        if self.has_called and not isinstance(error, (CallFailed, Indeterminate)):
             error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
         is_open = self.open_calls > 0 or self.task is not None
         self.send(msgspec.structs.replace(encode_error(self.call.id, error), is_open=is_open))
@@ -191,7 +183,29 @@ class Idempotent(Incoming):
         return find_result(state.key, self.id)
 
     def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
-        return Incoming.run(self, component, state)
+        return Incoming.run(self, component, state) if self.info is None else self._run_middleware(component, state)
+
+    async def _run_middleware(self, component: Component[Any], state: StateView) -> Any:
+        """Once the method has raised after a write, middleware can neither repeat it nor have its writes committed."""
+        arguments = self._arguments()
+        failure: BaseException | None = None
+
+        async def proceed() -> Any:
+            nonlocal failure
+            if failure is not None:
+                raise failure
+            writes = state.attempted_writes
+            try:
+                return await self.method.start(component, arguments)
+            except BaseException as error:
+                if state.attempted_writes > writes:
+                    failure = error
+                raise
+
+        result = await self.around(proceed)
+        if failure is not None:
+            raise failure
+        return result
 
     def _encode(self, result: Any) -> bytes:
         data = self.method.encode(result)

@@ -5,6 +5,7 @@ The entry of a reminder is deleted after ``on_reminder`` has returned, so a remi
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Final
@@ -44,9 +45,10 @@ def due_time(definition: Definition, now: float, after: Duration | None, at: dat
 
 def encode_name(name: str) -> bytes:
     """Return the name of a reminder's entry."""
-    if not isinstance(name, str) or not 1 <= len(name) <= NAME_MAX:
-        raise InvalidArgument(f"invalid name of a reminder {name!r}: expected text of 1 to {NAME_MAX} characters")
-    return name.encode()
+    if isinstance(name, str) and 1 <= len(name) <= NAME_MAX:
+        with contextlib.suppress(UnicodeError):
+            return name.encode()
+    raise InvalidArgument(f"invalid name of a reminder {name!r}: expected text of 1 to {NAME_MAX} characters")
 
 
 async def deliver(name: bytes, invoke: Callable[[Work], None]) -> float | None:

@@ -28,7 +28,7 @@ from quorate.app.model.extensions import CallInfo
 from quorate.app.model.headers import current_headers
 from quorate.app.state.view import StateView
 from quorate.app.transport.deadlines import Deadlines
-from quorate.errors import CallCycle, Overloaded, QuorateError, Rejected, RequestTimeout
+from quorate.errors import CallCycle, Overloaded, QuorateError, Rejected, RequestTimeout, Unreachable
 
 __all__ = ["Facilities", "Turns"]
 
@@ -193,8 +193,9 @@ class Turns:
         except BaseException as raised:
             if current.get() is not invocation:  # the garbage collector closes the coroutine
                 raise
+            may_repeat = (invocation.is_transaction or invocation.is_read) and not invocation.has_written
             self._release(invocation)
-            error = self._explain(invocation, raised)
+            error = self._explain(invocation, raised, may_repeat)
         else:
             self._release(invocation)
         if not sees_pending:
@@ -218,10 +219,12 @@ class Turns:
             if self._extensions.middleware:
                 invocation.info = info
 
-    def _explain(self, invocation: Invocation, raised: BaseException) -> QuorateError | None:
+    def _explain(self, invocation: Invocation, raised: BaseException, may_repeat: bool) -> QuorateError | None:
         """Return the error for what an invocation has raised."""
         if isinstance(raised, Refused):
             return raised.error
+        if may_repeat and isinstance(raised, QuorateError) and raised in self.state.key.slot.storage.outages:
+            return Unreachable(f"{self}: {invocation.name}() could not read its state: {raised}")  # callers try again
         if isinstance(raised, asyncio.CancelledError):
             if invocation.has_written:  # as after an interruption
                 self.state.mark_stale()

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
-from typing import Final, TypeAlias, final
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias, TypeVar, final
 
 import msgspec
 
@@ -20,7 +21,17 @@ from quorate.app.model.slots import SlotId
 from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
-from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, Moved, QuorateError
+from quorate.errors import (
+    AccessDenied,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    Moved,
+    NotHappened,
+    QuorateError,
+    Rejected,
+    Unsupported,
+)
 
 __all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage", "TooLarge"]
 
@@ -32,6 +43,7 @@ CACHED_BYTES_MAX: Final = 1024
 """A key remembers this many of the messages and receipts that it wrote, each up to this size."""
 BUNDLE: Final = b"reminders"
 
+T = TypeVar("T")
 Callback: TypeAlias = Callable[[QuorateError | None], None]
 
 _log = logging.getLogger("quorate.app")
@@ -49,6 +61,17 @@ class Storage:
     clock: Clock
     require: Callable[[str], Awaitable[None]]
     """Enables a feature that workers of Quorate 0.1 would misread, or raises Unsupported."""
+    outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
+    """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
+
+    async def read(self, request: Awaitable[T]) -> T:
+        """Await a request that changes no state, and note its error if the request may succeed later."""
+        try:
+            return await request
+        except (NotHappened, Indeterminate) as error:
+            if not isinstance(error, (AccessDenied, Rejected, Unsupported)):
+                self.outages.add(error)
+            raise
 
 
 @final
@@ -154,11 +177,14 @@ class KeyState:
             loading = self._loading = self._loading or asyncio.Lock()
             async with loading:
                 if self._loading is loading:
-                    await self.slot.take()
-                    await self._read_head()
-                    if self._in_doubt:
-                        await self._settle()
+                    await self.slot.storage.read(self._load())
                     self.is_loaded, self._loading = True, None
+
+    async def _load(self) -> None:
+        await self.slot.take()
+        await self._read_head()
+        if self._in_doubt:
+            await self._settle()
 
     async def _read_head(self) -> None:
         self._version, data = await self.slot.storage.store.load(self.address)
@@ -201,7 +227,7 @@ class KeyState:
                 return None if entry.value is None else entry
         if self._cache and (kind, name) in self._cache:
             return self._cache[kind, name]
-        return await self.slot.storage.store.get(self.address, kind, name)
+        return await self.slot.storage.read(self.slot.storage.store.get(self.address, kind, name))
 
     async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """Return committed entries; see :meth:`StateStore.scan`."""
@@ -210,7 +236,7 @@ class KeyState:
             names = [name for cached, name in self._cache if cached == kind]
             if len(names) == self.committed.unsent:
                 return [self._cache[kind, name] for name in sorted(names) if start <= name < end][:limit]
-        return await self.slot.storage.store.scan(self.address, kind, start, end, limit)
+        return await self.slot.storage.read(self.slot.storage.store.scan(self.address, kind, start, end, limit))
 
     # Writing
 

@@ -52,6 +52,7 @@ class StateView(State):
         "_owner",
         "_read_as",
         "_read_item",
+        "attempted_writes",
         "definition",
         "key",
         "pending",
@@ -68,6 +69,8 @@ class StateView(State):
         """The last commit of this instance, until it has ended."""
         self.reminding: bytes | None = None
         """The reminder that is being delivered, unless its handler has replaced or deleted it."""
+        self.attempted_writes = 0
+        """How many writes have begun since the transaction did. One that raised counts as dropped."""
         self._on_stale = on_stale
         self._memory: tuple[msgspec.Raw, ...] = ()
         self._owner: Context | None = None
@@ -119,6 +122,7 @@ class StateView(State):
 
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
+        self.attempted_writes += 1
         data = self.encode(value)
         read_as, self._read_as = self._read_as, False
         if read_as and self.key.is_loaded and self.head().value:
@@ -137,6 +141,7 @@ class StateView(State):
 
     async def delete(self) -> None:
         """See :class:`State`."""
+        self.attempted_writes += 1
         await self._write_value(())
 
     async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
@@ -278,6 +283,7 @@ class StateView(State):
     def begin(self, owner: Context) -> Changes:
         """Collect the writes of an invocation until :meth:`commit` or :meth:`abort`."""
         self._owner, self._changes, self._failures = owner, Changes(), self.key.failures
+        self.attempted_writes = 0
         return self._changes
 
     def commit(self) -> None:
@@ -287,7 +293,7 @@ class StateView(State):
             if self._owner.refusal or self.refusal or self._failures != self.key.failures:
                 raise self.key.discarded()
             self._submit(self._changes)
-            self._owner.has_written = True
+        self._owner.has_written = bool(self._changes)
         self._end()
 
     def abort(self) -> None:
@@ -297,7 +303,7 @@ class StateView(State):
         self._owner.refusal = self._owner.refusal or Rejected(
             f"the idempotent call of {self.key.shown} that started this task has failed, so the task may not write"
         )
-        if self._changes:
+        if self._changes or self.attempted_writes:
             self.mark_stale()
         self._end()
 
@@ -363,12 +369,14 @@ class _Map(StateMap[T]):
         return self._decode(key, entry.value)
 
     async def put(self, key: str, value: T) -> None:
+        self._view.attempted_writes += 1
         view, data = self._view, self._view.encode(value)
         if view._read_item is not None and view._read_item[0] == (self._name, key):
             view.warn_of_dropped_fields(view._read_item[1], self._type, data)
         await self._write(key, data)
 
     async def delete(self, key: str) -> None:
+        self._view.attempted_writes += 1
         await self._write(key, None)
 
     async def _write(self, key: str, data: bytes | None) -> None:
@@ -380,6 +388,7 @@ class _Map(StateMap[T]):
         await self._view.save(changes)
 
     async def clear(self) -> None:
+        self._view.attempted_writes += 1
         await self._view.prepare("self.state.map()")
         changes, head = self._view.edit(), self._view.key.latest
         changes.add(Entry("sweep", self._entry_name(head, ""), b"", 0.0))
