@@ -7,7 +7,8 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from app.event_loop import in_event_loop
-from quorate import ConfigError
+from app.rig import Counter, rigged
+from quorate import CallFailed, ConfigError
 
 
 def version(class_name, stored=int, **options):
@@ -79,3 +80,27 @@ async def test_write_that_drops_stored_fields_warns_once(base, method, caplog):
             for key in "ab":
                 await getattr(old_cart.at(key), method)()
     assert caplog.text.count("does not have: coupon.") == 1
+
+
+@rigged
+async def test_idempotent_method_is_a_transaction_for_a_caller_that_still_declares_it_plain(rig):
+    def declare(app, **options):
+        @app.sharded(slots=1)
+        class Account(Counter):
+            @q.call(**options)
+            async def pay(self, cents: int) -> int:
+                if await self.add(-cents) < 0:
+                    raise ValueError("insufficient")
+                return self.total
+
+        return Account.at
+
+    declare(rig.app, idempotent=True)
+    earlier = q.App(rig.app.name)
+    account = declare(earlier)
+    await rig.start()
+    async with earlier.connect(rig.client):
+        await account("a").add(10)
+        with pytest.raises(CallFailed, match="insufficient"):
+            await account("a").pay(100)
+        assert [await account("a").pay(3), await account("a").pay(3)] == [7, 4]

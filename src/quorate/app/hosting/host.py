@@ -25,7 +25,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.hosting import reminders
 from quorate.app.hosting.activation import CANCEL_SECONDS, DEACTIVATE_SECONDS, Activation
 from quorate.app.hosting.agenda import Agenda, Chore
-from quorate.app.hosting.incoming import Cast, Delivery, Idempotent, Incoming, Stream
+from quorate.app.hosting.incoming import Cast, Delivery, Idempotent, Incoming, Stream, Transaction
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.hosting.outbox import Outbox
 from quorate.app.hosting.owned import OwnedSlot
@@ -124,7 +124,8 @@ class Host:
         if not call.id:
             incoming: Incoming = Cast(call, method, self.cast_not_run)
         elif call.idempotency_key is None:
-            incoming = (Stream if method.is_stream else Incoming)(call, method, answer)
+            kind = Stream if method.is_stream else Transaction if method.is_exactly_once else Incoming
+            incoming = kind(call, method, answer)
         else:
             incoming = (Delivery if call.extra and call.extra.message else Idempotent)(call, method, answer)
         self._serve(incoming, eager)

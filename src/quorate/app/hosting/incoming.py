@@ -15,6 +15,7 @@ import msgspec
 from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.model.component import Component
 from quorate.app.model.context import CallId
+from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import TooLarge
@@ -26,7 +27,7 @@ from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
 from quorate.errors import CallFailed, Indeterminate, InvalidArgument, LimitExceeded, QuorateError, RequestTimeout
 
-__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream"]
+__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream", "Transaction"]
 
 MESSAGE_SECONDS: Final = 30.0
 """The time limit of a message whose method has none."""
@@ -143,18 +144,18 @@ class Stream(Incoming):
         self.send(End(self.call.id) if error is None else encode_error(self.call.id, error))
 
 
-class Idempotent(Incoming):
-    """A transaction of its key, which runs unless its result is stored already."""
+class Transaction(Incoming):
+    """A call whose writes are one commit.
 
-    __slots__ = ("extra", "id")
+    This class serves callers whose version of the app declares an idempotent method as plain. They never repeat a call,
+    so no result is kept.
+    """
+
+    __slots__ = ()
 
     def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        super().__init__(call, method, send)
-        assert call.idempotency_key is not None, "an idempotent call has a key"
+        Incoming.__init__(self, call, method, send)
         self.is_transaction = True
-        self.extra = extra = call.extra or _NO_EXTRA
-        expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
-        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
 
     async def run(self, component: Component[Any], state: StateView) -> Any:
         """See :class:`Invocation`. The commit is only queued; the activation holds the answer back until it ends."""
@@ -180,7 +181,8 @@ class Idempotent(Incoming):
         return msgspec.Raw(result)
 
     def _find_earlier(self, state: StateView) -> Awaitable[Any]:
-        return find_result(state.key, self.id)
+        """Return the result of an earlier attempt, or None."""
+        return resolve(None)
 
     def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         return Incoming.run(self, component, state) if self.info is None else self._run_middleware(component, state)
@@ -216,15 +218,34 @@ class Idempotent(Incoming):
         return data
 
     async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
-        # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
-        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
-            await keep_result(state.key, changes, self.id, result)
+        """Add to the changes what a later attempt needs to find."""
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`. A refused commit is reported like a refused write in a plain call."""
         if isinstance(error, LimitExceeded):
             error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
         super().answer(result, error)
+
+
+class Idempotent(Transaction):
+    """A transaction that runs unless its result is stored already."""
+
+    __slots__ = ("extra", "id")
+
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        Transaction.__init__(self, call, method, send)
+        assert call.idempotency_key is not None, "an idempotent call has a key"
+        self.extra = extra = call.extra or _NO_EXTRA
+        expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
+        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
+
+    def _find_earlier(self, state: StateView) -> Awaitable[Any]:
+        return find_result(state.key, self.id)
+
+    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+        # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
+        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
+            await keep_result(state.key, changes, self.id, result)
 
 
 @final
