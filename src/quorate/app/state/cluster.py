@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import functools
 import logging
 import re
 import struct
@@ -331,11 +332,17 @@ def _slot_prefix(folder: str, slot_id: SlotId) -> str:
 
 
 def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
-    slot_id = (address.component, address.slot)
     if kind == "reminder":
-        return f"{_slot_prefix('reminders', slot_id)}{quote(name, safe='')}/".encode() + address.key
+        prefix = _slot_prefix("reminders", (address.component, address.slot))
+        return f"{prefix}{quote(name, safe='')}/".encode() + address.key
+    return _entry_folder(address, kind) + name
+
+
+@functools.lru_cache(maxsize=1024)  # percent-encoding a key is slow, and a message needs three rows
+def _entry_folder(address: Address, kind: Kind) -> bytes:
+    slot_id = (address.component, address.slot)
     prefix = _slot_prefix("timed", slot_id) if kind in TIMED else f"entries/{address.component}/"
-    return f"{prefix}{kind}/{quote(address.key, safe='')}/".encode() + name
+    return f"{prefix}{kind}/{quote(address.key, safe='')}/".encode()
 
 
 def _encode_entry(entry: Entry) -> bytes:
