@@ -150,6 +150,9 @@ def test_timers_with_the_same_name_are_shown_separately() -> None:
         await Cart.at("anna").collect_twice()
         await shown("Cart 'anna'", lambda problem: problem.action == "collect #2")
         await shown("Cart 'anna'", lambda problem: problem.action == "collect")
+        problems = (await read_problems(running.client))["w1"]
+        actions = [problem.action for problem in problems if problem.subject == "Cart 'anna'"]
+        assert sorted(actions) == ["collect", "collect #2"]
 
     play(scenario)
 

@@ -174,6 +174,7 @@ async def test_message_that_can_never_be_stored_does_not_block_its_pair_forever(
     await rig.start()
     await Account.at("a").post()
     await until(Account.at("b").get, 1)
+    assert await rig.count_rows("entries/Account/failed") == 1
 
 
 @rigged

@@ -9,6 +9,7 @@ import pytest
 
 import quorate.app as q
 from app.playing import play
+from app.rig import until
 from quorate.app.transport.waiting import wait_for
 
 
@@ -85,7 +86,8 @@ def test_listener_that_is_cancelled_while_a_value_arrives_leaves_the_stream() ->
                 await asyncio.sleep(0)
             await room.say("and goodbye")
             listener.cancel()
-            while await room.say("still there?"):
-                await asyncio.sleep(0.01)
+            await until(lambda: room.say("still there?"), 0)
+            await asyncio.wait([listener])
+            assert listener.cancelled()
 
     play(app, scenario)

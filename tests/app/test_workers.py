@@ -87,10 +87,11 @@ def test_restarted_worker_takes_its_name_and_its_keys_again(url: str, start_work
 
     async def restart() -> None:
         async with app.connect(url):
-            await spread({"w1", "w2"})
+            before = await spread({"w1", "w2"})
             w1.kill()
             await asyncio.get_running_loop().run_in_executor(None, start_workers, "w1")
-            await spread({"w1", "w2"})
+            after = await spread({"w1", "w2"})
+            assert all(after[key][1] > epoch for key, (worker, epoch) in before.items() if worker == "w1")
 
     asyncio.run(restart())
 
