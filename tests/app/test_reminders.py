@@ -13,12 +13,14 @@ import pytest
 
 import quorate.aio
 import quorate.app as q
+from app.event_loop import in_event_loop
 from app.playing import play
 from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
 from quorate.app.hosting import agenda, host
+from quorate.testing import run_app
 
 app = q.App("reminders")
 story: list[str] = []
@@ -150,3 +152,26 @@ def test_component_without_on_reminder_raises_a_clear_error() -> None:
             await Deaf.at("a").later()
 
     play(app, scenario)
+
+
+@in_event_loop
+async def test_clock_of_a_test_passes_a_timer_and_a_reminder_of_the_same_moment() -> None:
+    app, events = q.App("same-moment"), []
+
+    @app.sharded(slots=1)
+    class Oven(q.Component[str]):
+        @q.call
+        async def start(self) -> None:
+            self.every(10, self.tick)
+            await self.remind("ring", after=10)
+
+        async def tick(self) -> None:
+            events.append("tick")
+
+        async def on_reminder(self, name: str) -> None:
+            events.append(name)
+
+    async with run_app(app) as rig:
+        await Oven.at("a").start()
+        await rig.clock.advance(10)
+        assert events == ["tick", "ring"]

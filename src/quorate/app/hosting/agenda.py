@@ -97,9 +97,9 @@ class Agenda:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing runs and nothing is due."""
-        next_time = min(self._chores.next_time, self._unread.next_time)
-        return not self._lanes and not self._is_reading and next_time > self._clock.now()
+        """Whether nothing runs, and nothing starts before the alarm rings. A test's clock may be about to ring it."""
+        now, next_time = self._clock.now(), min(self._chores.next_time, self._unread.next_time)
+        return not self._lanes and not self._is_reading and (next_time > now or self._alarm_at <= now)
 
     def own(self, owned: OwnedSlot) -> None:
         """Read the timed entries of a slot in the background."""
