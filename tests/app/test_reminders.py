@@ -175,3 +175,36 @@ async def test_clock_of_a_test_passes_a_timer_and_a_reminder_of_the_same_moment(
         await Oven.at("a").start()
         await rig.clock.advance(10)
         assert events == ["tick", "ring"]
+
+
+@pytest.mark.parametrize(("keys", "names"), [(60, 1), (1, 60)], ids=["many keys", "one key"])
+@in_event_loop
+async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
+    keys: int, names: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agenda, "HINTS_MAX", 8)
+    monkeypatch.setattr(agenda, "OVERDUE_MAX", 4)
+    app, delivered, sizes = q.App("many"), [], []
+    delays = (10, 100, 86_400)
+
+    @app.sharded(slots=2)
+    class Loan(q.Component[int]):
+        @q.call(idempotent=True)
+        async def plan(self, seconds: int) -> None:
+            await self.state.put(seconds)  # a key without a value would also have a sweep
+            for number in range(names):
+                await self.remind(f"{seconds}/{number}", after=seconds)
+
+        async def on_reminder(self, name: str) -> None:
+            delivered.append((self.key, name, rig.clock.now() - start))
+            sizes.extend([len(chores._chores), chores._backlog])
+
+    async with run_app(app) as rig:
+        start, chores = rig.clock.now(), rig.running.host.agenda
+        await asyncio.gather(*(Loan.at(key, timeout=60).plan(delays[-1]) for key in range(keys)))
+        assert len(chores._chores) == 0
+        await asyncio.gather(*(Loan.at(key, timeout=60).plan(delay) for key in range(keys) for delay in delays[:-1]))
+        await rig.clock.advance(delays[-1])
+    expected = [(key, f"{delay}/{number}", delay) for key in range(keys) for delay in delays for number in range(names)]
+    assert sorted(delivered) == sorted(expected)
+    assert max(sizes) <= 8 + agenda.STARTING_MAX // agenda.REMINDER_WEIGHT
