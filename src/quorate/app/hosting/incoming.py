@@ -15,6 +15,7 @@ import msgspec
 from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.model.component import Component
 from quorate.app.model.context import CallId
+from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import TooLarge
@@ -24,17 +25,9 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
-from quorate.errors import (
-    CallFailed,
-    Indeterminate,
-    InvalidArgument,
-    LimitExceeded,
-    NotHappened,
-    QuorateError,
-    RequestTimeout,
-)
+from quorate.errors import CallFailed, Indeterminate, InvalidArgument, LimitExceeded, QuorateError, RequestTimeout
 
-__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream"]
+__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream", "Transaction"]
 
 MESSAGE_SECONDS: Final = 30.0
 """The time limit of a message whose method has none."""
@@ -82,7 +75,7 @@ class Incoming(Invocation):
         if error is None:
             self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result)), self.open_calls > 0))
             return
-        if self.has_called and isinstance(error, (NotHappened, InvalidArgument)):
+        if self.has_called and not isinstance(error, (CallFailed, Indeterminate)):
             error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
         is_open = self.open_calls > 0 or self.task is not None
         self.send(msgspec.structs.replace(encode_error(self.call.id, error), is_open=is_open))
@@ -151,18 +144,18 @@ class Stream(Incoming):
         self.send(End(self.call.id) if error is None else encode_error(self.call.id, error))
 
 
-class Idempotent(Incoming):
-    """A transaction of its key, which runs unless its result is stored already."""
+class Transaction(Incoming):
+    """A call whose writes are one commit.
 
-    __slots__ = ("extra", "id")
+    This class serves callers whose version of the app declares an idempotent method as plain. They never repeat a call,
+    so no result is kept.
+    """
+
+    __slots__ = ()
 
     def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        super().__init__(call, method, send)
-        assert call.idempotency_key is not None, "an idempotent call has a key"
+        Incoming.__init__(self, call, method, send)
         self.is_transaction = True
-        self.extra = extra = call.extra or _NO_EXTRA
-        expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
-        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
 
     async def run(self, component: Component[Any], state: StateView) -> Any:
         """See :class:`Invocation`. The commit is only queued; the activation holds the answer back until it ends."""
@@ -188,10 +181,33 @@ class Idempotent(Incoming):
         return msgspec.Raw(result)
 
     def _find_earlier(self, state: StateView) -> Awaitable[Any]:
-        return find_result(state.key, self.id)
+        """Return the result of an earlier attempt, or None."""
+        return resolve(None)
 
     def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
-        return Incoming.run(self, component, state)
+        return Incoming.run(self, component, state) if self.info is None else self._run_middleware(component, state)
+
+    async def _run_middleware(self, component: Component[Any], state: StateView) -> Any:
+        """Once the method has raised after a write, middleware can neither repeat it nor have its writes committed."""
+        arguments = self._arguments()
+        failure: BaseException | None = None
+
+        async def proceed() -> Any:
+            nonlocal failure
+            if failure is not None:
+                raise failure
+            writes = state.attempted_writes
+            try:
+                return await self.method.start(component, arguments)
+            except BaseException as error:
+                if state.attempted_writes > writes:
+                    failure = error
+                raise
+
+        result = await self.around(proceed)
+        if failure is not None:
+            raise failure
+        return result
 
     def _encode(self, result: Any) -> bytes:
         data = self.method.encode(result)
@@ -202,15 +218,34 @@ class Idempotent(Incoming):
         return data
 
     async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
-        # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
-        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
-            await keep_result(state.key, changes, self.id, result)
+        """Add to the changes what a later attempt needs to find."""
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`. A refused commit is reported like a refused write in a plain call."""
         if isinstance(error, LimitExceeded):
             error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
         super().answer(result, error)
+
+
+class Idempotent(Transaction):
+    """A transaction that runs unless its result is stored already."""
+
+    __slots__ = ("extra", "id")
+
+    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
+        Transaction.__init__(self, call, method, send)
+        assert call.idempotency_key is not None, "an idempotent call has a key"
+        self.extra = extra = call.extra or _NO_EXTRA
+        expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
+        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
+
+    def _find_earlier(self, state: StateView) -> Awaitable[Any]:
+        return find_result(state.key, self.id)
+
+    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+        # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
+        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
+            await keep_result(state.key, changes, self.id, result)
 
 
 @final
