@@ -12,6 +12,7 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.playing import play
 from quorate import CallFailed, ConfigError
+from quorate.testing import run_app
 
 
 class Bid(pydantic.BaseModel):
@@ -100,6 +101,33 @@ def test_declared_error_arrives_with_its_attributes_and_is_not_logged(depth, cap
 
     play(app, scenario)
     assert not [record for record in caplog.records if record.name == "quorate.app"]
+
+
+@in_event_loop
+async def test_declared_error_that_no_caller_receives_is_logged_without_a_traceback(caplog):
+    app = q.App("unheard")
+    app.error(Closed)
+
+    @app.sharded(slots=1)
+    class Shop(q.Component[str]):
+        @q.cast
+        async def knock(self) -> None:
+            raise Closed((7,))
+
+        async def on_deactivate(self, reason, deadline):
+            raise Closed((7,))
+
+    @app.on("news")
+    async def hear(text: str) -> None:
+        raise Closed((7,))
+
+    async with run_app(app) as rig:
+        await Shop.at("a").knock()
+        await app.broadcast("news", "")
+        await rig.settle()
+    for where in "knock()", "hear() for 'news'", "on_deactivate()":
+        assert f"{where} raised Closed" in caplog.text
+    assert "Traceback" not in caplog.text
 
 
 @in_event_loop

@@ -139,6 +139,17 @@ def test_workers_measure_only_while_somebody_looks(worker, url, monkeypatch):
         until(lambda: not is_measuring())
 
 
+def test_declared_error_is_not_counted_as_an_error(worker, url, shell):
+    def refusal_is_measured():
+        with pytest.raises(bank.Frozen):
+            worker.call(Account.at("ben").credit(1))
+        return re.search(r"Account\.credit \S+ (\S+)", words(http.get("/app")))
+
+    shell.run("state set bank Account ben", "--", "-1")
+    with visit(url) as http:
+        assert until(refusal_is_measured)[1] == "0"
+
+
 def test_coordination_page_shows_holders_and_releases_them(url):
     with quorate.connect(url) as client, visit(url) as http, ThreadPoolExecutor() as pool:
         client.put_many({f"k{number:02}": MARKUP.encode() for number in range(25)})

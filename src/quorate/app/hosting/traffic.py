@@ -11,7 +11,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.model.context import Runtime, current
-from quorate.app.model.extensions import CallInfo, Finish, Observer
+from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
 
 __all__ = ["Meter", "Tally", "Traffic"]
 
@@ -79,7 +79,7 @@ class Meter(Observer):
 
         def finish(error: BaseException | None) -> None:
             tally = self._periods[-1][1][f"{call.component}.{call.method}"]
-            tally.errors += error is not None
+            tally.errors += outcome_of(error) not in ("ok", "declared")  # a declared error is an answer
             tally.buckets[math.ceil(math.log2(time.perf_counter() - start + 1e-9) * BUCKETS_PER_DOUBLING)] += 1
 
         return finish

@@ -233,7 +233,8 @@ class Turns:
         where = f"{self}: {invocation.name}()"
         if invocation.name in ("__init__", "on_activate"):
             where = f"{self} could not be activated: {invocation.name}"
-        return self._extensions.exceptions.capture(raised, where)
+        has_caller = invocation.kind in ("call", "read", "stream") or invocation.name == "on_activate"
+        return self._extensions.exceptions.capture(raised, where, has_caller=has_caller)
 
     def _release(self, invocation: Invocation) -> None:
         """The code of an invocation has ended. What it leaves behind shares nothing with it any more."""

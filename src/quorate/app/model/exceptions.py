@@ -51,8 +51,8 @@ class Exceptions:
         if self._classes.setdefault(cls.__name__, cls) is not cls:
             raise ConfigError(f"the app has an error {cls.__name__} already: rename one of them")
 
-    def capture(self, error: BaseException, where: str) -> CallFailed:
-        """Return the failure for an exception of user code, and log it unless it is declared.
+    def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
+        """Return the failure for an exception of user code, and log it unless it is declared and has a caller.
 
         Raises the exception again if it does not come from that code.
         """
@@ -70,6 +70,8 @@ class Exceptions:
                 _log.warning("%s", failure)
         elif not failure._declared:
             _log.warning("%s", failure, exc_info=error)
+        elif not has_caller:
+            _log.warning("%s", failure)
         return failure
 
     def _encode(self, error: BaseException) -> bytes:
