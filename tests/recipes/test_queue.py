@@ -198,7 +198,7 @@ def test_few_waiting_consumers_try_to_take_an_item(
 
 
 def test_consumer_that_does_not_take_its_turn_is_skipped(threads: quorate.Client) -> None:
-    """A stopped consumer keeps its place in line, but others do not wait for it."""
+    """The places of stopped consumers are removed, so that the next item is not delayed."""
     jobs = threads.queue("jobs")
     session = threads.session(ttl=30)
     for number in range(2):
@@ -210,6 +210,7 @@ def test_consumer_that_does_not_take_its_turn_is_skipped(threads: quorate.Client
     jobs.put(b"1")
     consumer.join(60)
     assert results[0].value == b"1"
+    assert count_keys(threads, "jobs", "w") == 0
 
 
 @pytest.fixture
@@ -240,7 +241,7 @@ def test_get_reads_few_rows_with_many_items_in_progress(threads: quorate.Client,
         items.append(jobs.get())
         spent.append(sum(rows_read))
     assert [item.value for item in items if item] == [b"%d" % number for number in range(600)]
-    assert max(spent) <= work_queue.FIRST_PAGE_ROWS + work_queue.PAGE_ROWS
+    assert max(spent) <= 5 * work_queue.PAGE_ROWS  # the first page, and the second one
 
     # A returned item is found in its place, although earlier items were acknowledged.
     for item in items[:100]:
@@ -259,7 +260,7 @@ def test_get_reads_few_rows_when_all_items_are_in_progress(threads: quorate.Clie
     assert jobs.get(0) is None
     rows_read.clear()
     assert jobs.get(0) is None
-    assert sum(rows_read) <= work_queue.FIRST_PAGE_ROWS
+    assert sum(rows_read) <= work_queue.PAGE_ROWS + 2  # the first page, and the last item with its claim
     items[150].reject()
     assert jobs.get(20).id == items[150].id
 
@@ -428,14 +429,14 @@ def test_item_wakes_only_a_few_waiting_consumers(threads: quorate.Client, monkey
     for consumer in consumers:
         consumer.start()
     assert until(lambda: count_keys(threads, "jobs", "w") == 40, 20)
-    looks: list[int] = []
-    free = work_queue.Consumer._free_items
+    looks: list[bool] = []
+    first_free = work_queue.Consumer._first_free
 
-    def counted(self: Any, want: int, local: bool) -> Any:
-        looks.append(want)
-        return free(self, want, local)
+    def counted(self: Any, local: bool) -> Any:
+        looks.append(local)
+        return first_free(self, local)
 
-    monkeypatch.setattr(work_queue.Consumer, "_free_items", counted)
+    monkeypatch.setattr(work_queue.Consumer, "_first_free", counted)
     jobs.put(b"1")
     assert until(lambda: count_keys(threads, "jobs", "w") == 39, 20)
     # The first consumers in line look for an item, those that move up, and a few that arrived at the same instant.

@@ -16,13 +16,14 @@ put before has a smaller name. Items that are put at the same time may come in e
 A consumer claims only the first free item, so that items leave in order. It never claims a later one, even if another
 consumer is about to claim the first. If that one is slow, a third could get the first item after the later one.
 
-Consumers that wait form a line. Each leaves one free item to every consumer before it, and waits until these items are
-claimed. Only the first few watch the items. Each of the others watches the consumer that stands a few places before it,
-and moves up when that one leaves. So an item wakes a handful of consumers, however many wait, and makes one log entry.
-A consumer that does not take its item, because its process is paused, is passed over after a moment.
+Consumers that wait form a line (consumer_line.py), and only the first one claims an item. A consumer that loses the
+race for an item joins the line too, because otherwise every consumer would try to claim every item of a backlog. So an
+item costs a constant number of requests, however many consumers there are. If the first consumer leaves an item
+unclaimed because its process is paused, the next one takes the item and removes the paused one from the line. That
+consumer still gets an item when it continues, but the others no longer wait for it.
 
 The items that consumers work on are at the front of the queue. A consumer does not read past them each time. It
-remembers where the free items began, and counts the keys before that place: if there are twice as many below ``i/`` as
+guesses where the free items begin, and counts the keys before that place: if there are twice as many below ``i/`` as
 below ``d/``, each of these items has a claim.
 """
 
@@ -39,6 +40,7 @@ from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, key_of, value_of
 from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, RequestTimeout, SessionLost
 from quorate.limits import ONCE_NAME_MAX
+from quorate.recipes.consumer_line import Place
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
 from quorate.recipes.options import lease_of
@@ -50,19 +52,20 @@ __all__ = ["LOOK_SECONDS", "Delivery", "WorkQueue", "values_of"]
 CHUNK_ITEMS: Final = 60
 """Items that are put in one transaction: each has two keys, and a transaction has up to 128 operations."""
 CHUNK_BYTES: Final = 4 << 20
-FIRST_PAGE_ROWS: Final = 16
-PAGE_ROWS: Final = 256
-"""Small rows that are read at once in search of a free item. Each further page is four times as large."""
+PAGE_ROWS: Final = 16
+"""Rows that are read at once in search of a free item. Each further page is four times as large."""
+RECENT_REVISIONS: Final = 16
+"""How far a consumer looks back for the latest claim."""
+CLAIM_ATTEMPTS: Final = 2
+"""Races for an item that a consumer may lose before it joins the line."""
 COUNTS: Final = 4
 """Attempts to count while other consumers acknowledge items."""
 LOOK_SECONDS: Final = 30.0
-"""How long one query for further items stays open, and one step of an iteration."""
+"""The long-poll timeout of a wait for items, and of one step of an iteration."""
 TURN_SECONDS: Final = 0.25
-"""How long a consumer leaves a free item to one that waits longer."""
-FRONT: Final = 4
-"""The first consumers in the line, which an item wakes."""
+"""How long a consumer leaves a free item to each consumer ahead of it."""
 BEHIND_SECONDS: Final = 10.0
-"""How often the others check by themselves, in case all consumers before them are paused."""
+"""How often the consumers behind the front of the line check whether all consumers at the front are paused."""
 ONCE_SECONDS: Final = 3600.0
 """How long a name under which an item was put once is remembered."""
 
@@ -256,104 +259,114 @@ class Consumer:
         self.lease = queue.lease
         self.deadline = deadline
         self.client_session: ClientSession | None = None
-        self.place: bytes | None = None  # its key in the line of those that wait
-        self.claiming: tuple[bytes, bytes] | None = None  # an item and a token: it may have claimed that
-        self.first_left: tuple[bytes, float] = (b"", 0.0)  # the first free item that is left to others, and since when
+        self.place: Place | None = None  # in the line of consumers that wait
+        self.claiming: tuple[bytes, bytes] | None = None  # the item and the token of a claim that may have succeeded
 
     def _query_seconds(self) -> float:
         return query_seconds(self.context, self.deadline)
 
     def take(self) -> Flow[Delivery | None]:
-        """Look for an item, claim it if it is the turn of this consumer, and otherwise wait."""
+        """Claim the first free item. Join the line if there is none, or if other consumers are faster."""
         local = False
+        attempts = 0
         while True:
+            paused = yield from self._wait_for_turn()
             client_session = self.context.backend.pooled(self.lease)
             if client_session is not self.client_session:
-                self.client_session, self.place = client_session, None
-            rank = yield from self._rank()
-            free, revision = yield from self._free_items(rank + 1, local)
-            if rank and free and (yield from self._rank()) < rank:
-                continue  # a consumer before this one has just got an item, and must not be waited for
-            left = self._left_to_others(rank, free)
+                self.client_session, self.place, paused = client_session, None, []
+            item, revision = yield from self._first_free(local and time.monotonic() < self.deadline)
+            local = True
             try:
-                if free and not left:
-                    local = False
-                    delivery = yield from self._claim(free[0])
+                if item is not None:
+                    delivery = yield from self._claim(item, paused)
                     if delivery is not None:
                         return delivery
-                    if time.monotonic() < self.deadline:
-                        continue
+                    attempts += 1
+                    local = False
                 if time.monotonic() >= self.deadline:
                     yield from self.name.check(self._query_seconds())
                     self.withdraw()
                     return None
                 if self.place is None:
-                    yield from self._join_line(revision)
-                    rank = yield from self._rank()
+                    if item is None or attempts >= CLAIM_ATTEMPTS:
+                        yield from self._join_line(revision)
+                elif item is None and not paused:
+                    local = yield from self._wait_for_item(revision)
             except SessionLost as lost:  # with everything that belonged to it
                 self.place = self.claiming = None
                 if time.monotonic() >= self.deadline:
                     raise NotHappened(f"the session was lost while waiting for {self.name}: {lost}") from lost
-                continue
-            if free or rank < FRONT:
-                local = yield from self._wait_for_item(revision, set(free[:left]), len(free) > left)
-            else:
-                local = yield from self._wait_behind(rank)
 
-    def _rank(self) -> Flow[int]:
-        """Return how many consumers wait longer than this one. It may be old, because it is only a hint."""
-        if self.place is None:
-            return 0
-        start, _ = self.name.span(b"w/")
-        return (yield from self.context.backend.count(start, self.place, True, self._query_seconds()))
+    def _wait_for_turn(self) -> Flow[list[bytes]]:
+        """Wait until this consumer is first in line or out of time, or until the consumers ahead seem to be paused.
 
-    def _left_to_others(self, rank: int, free: list[bytes]) -> int:
-        """Return how many free items this consumer leaves to those that wait longer. They get a moment to take them."""
-        if not rank or not free:
-            return 0
-        if self.first_left[0] != free[0]:
-            self.first_left = (free[0], time.monotonic())
-        # Half of those in front are passed over each time, so a paused process does not delay others for long.
-        return rank >> min(int((time.monotonic() - self.first_left[1]) / TURN_SECONDS), 64)
+        Return the places of the paused consumers.
+        """
+        place = self.place
+        is_item_free = False
+        overdue = None  # the first place of the line, if its consumer has had time to claim a free item
+        while place is not None and time.monotonic() < self.deadline and self._has_session():
+            yield from place.refresh()
+            if not place.front or place.front[0] == overdue:
+                return place.front
+            overdue = None
+            if is_item_free:
+                is_item_free = False
+                if not (yield from place.wait(TURN_SECONDS * len(place.front))):
+                    overdue = place.front[0]
+            elif not (yield from place.wait(TURN_SECONDS if place.is_at_front else BEHIND_SECONDS)):
+                # The line does not move: either there are no items, or its first consumer is paused.
+                item, revision = yield from self._first_free(True)
+                is_item_free = item is not None
+                if item is None and place.is_at_front:
+                    is_item_free = yield from self._wait_for_item(revision)
+        return []
 
-    def _free_items(self, wanted: int, local: bool) -> Flow[tuple[list[bytes], int]]:
-        """Return the first free items, at most ``wanted``, and the revision from which to watch for more."""
+    def _has_session(self) -> bool:
+        """Return whether the client still uses the session that owns the place of this consumer."""
+        return self.context.backend.pooled(self.lease) is self.client_session
+
+    def _first_free(self, local: bool) -> Flow[tuple[bytes | None, int]]:
+        """Return the first free item, if there is one, and the revision from which to watch for more."""
+        backend = self.context.backend
         start, end = self.name.span(b"i/")
         skip = len(start)
-        free: list[bytes] = []
         last: bytes | None = None  # the next row shows whether this item has a claim
         revision = 0
         # ZooKeeper and Consul send all names below a prefix anyway.
-        limit = FIRST_PAGE_ROWS if self.context.backend.capabilities.service in ("quorate", "etcd") else 0
+        limit = PAGE_ROWS if backend.capabilities.service in ("quorate", "etcd") else 0
         while True:
-            page = yield from self.context.backend.range(
-                start, end, limit, local, self._query_seconds(), keys_only=True
-            )
+            page = yield from backend.range(start, end, limit, local, self._query_seconds(), keys_only=True)
             for row in page.rows:
-                item = row.key[skip:]
-                if item.endswith(b"/c"):
+                if row.key.endswith(b"/c"):
                     last = None
-                    continue
-                if last is not None:
-                    free.append(last)
-                    if len(free) == wanted:
-                        break
-                last = item
+                elif last is None:
+                    last = row.key[skip:]
+                else:
+                    break
             else:
-                if last is not None and not page.more:
-                    free.append(last)
-            if len(free) == wanted or not page.more:
-                if free:
-                    self.queue.free_from = max(self.queue.free_from, free[0])
-                elif page.rows:
-                    self.queue.free_from = max(self.queue.free_from, page.rows[-1].key[skip:] + b"\0")
-                return free, revision or page.revision
-            start = page.rows[-1].key + b"\0"
-            if not revision:
-                revision = page.revision
-                if (yield from self._all_claimed(last or start[skip:], self.queue.free_from)):
-                    start, last = self.name.key(b"i/" + self.queue.free_from), None
-            limit = PAGE_ROWS if limit == FIRST_PAGE_ROWS else limit * 4
+                if page.more:
+                    start = page.rows[-1].key + b"\0"
+                    if not revision:
+                        revision = page.revision
+                        resume = yield from self._skip_claimed(last or start[skip:], revision)
+                        if resume is not None:
+                            start, last = self.name.key(b"i/" + resume), None
+                    limit *= 4
+                    continue
+            if page.rows:
+                self.queue.free_from = max(self.queue.free_from, last or page.rows[-1].key[skip:] + b"\0")
+            return last, revision or page.revision
+
+    def _skip_claimed(self, first: bytes, revision: int) -> Flow[bytes | None]:
+        """Return a later name from which to search for a free item, or None to continue at ``first``."""
+        if self.context.backend.capabilities.service != "quorate":  # other services count by reading
+            return None
+        start, end = self.name.span(b"i/")
+        recent = yield from wait_for_events(self.context, start, end, max(revision - RECENT_REVISIONS, 1), 0.0)
+        names = [event.name[len(start) :] for event in recent.events] if recent is not None else []
+        guess = max([self.queue.free_from, *(name.removesuffix(b"/c") for name in names if name.endswith(b"/c"))])
+        return guess if first < guess and (yield from self._all_claimed(first, guess)) else None
 
     def _all_claimed(self, first: bytes, end: bytes) -> Flow[bool]:
         """Return whether consumers work on all items from ``first`` up to ``end``, as far as counting can tell.
@@ -362,8 +375,6 @@ class Consumer:
         put in between, and a consumer that waits is woken by that.
         """
         backend = self.context.backend
-        if first >= end or backend.capabilities.service != "quorate":  # others count by reading
-            return False
 
         def count(prefix: bytes) -> Flow[int]:
             keys = self.name.key(prefix + first), self.name.key(prefix + end)
@@ -378,8 +389,8 @@ class Consumer:
                 break
         return False
 
-    def _claim(self, item: bytes) -> Flow[Delivery | None]:
-        """Claim an item. Return None if another consumer was faster."""
+    def _claim(self, item: bytes, paused: list[bytes]) -> Flow[Delivery | None]:
+        """Claim an item, and remove the ``paused`` places from the line. Return None if another consumer was faster."""
         assert self.client_session is not None, "a consumer has a session before it looks for items"
         token = new_token()
         index = self.name.key(b"i/" + item)
@@ -387,7 +398,7 @@ class Consumer:
         is_free = [commands.compare(index, "version", ">", 0), commands.compare(claim, "version", "==", 0)]
         then = [commands.do_increment(index, 1), commands.do_put(claim, token, owned=True)]
         if self.place is not None:
-            then.append(commands.do_delete(self.place))
+            then += [commands.do_delete(key) for key in (*paused, self.place.key)]
         self.claiming = (item, token)
         try:
             outcome = yield from transact(self.context, is_free, then, self._query_seconds(), self.client_session)
@@ -417,62 +428,27 @@ class Consumer:
     def _join_line(self, revision: int) -> Flow[None]:
         """Stand behind the consumers that wait already: their keys have smaller revisions."""
         assert self.client_session is not None, "a consumer has a session before it waits"
-        place = self.place = self.name.key(b"w/%016x-%s" % (revision, new_token()))
+        place = self.place = Place(self.name, revision, new_token(), self.deadline)
         try:
-            put = [commands.do_put(place, b"", owned=True)]
+            put = [commands.do_put(place.key, b"", owned=True)]
             yield from self.name.write([], put, self._query_seconds(), self.client_session)
         except NotHappened:
             self.place = None
             raise
 
-    def _wait_for_item(self, after: int, others: set[bytes], is_next_free: bool) -> Flow[bool]:
-        """Wait until there may be an item for this consumer, or until ``others`` should have been taken.
-
-        These are the items that were left to other consumers. ``is_next_free`` says that another free item follows
-        them. Return whether a local read is enough afterwards.
-        """
+    def _wait_for_item(self, after: int) -> Flow[bool]:
+        """Wait until an item becomes free after a revision. Return False if the wait ended for another reason."""
         start, end = self.name.span(b"i/")
-        skip = len(start)
-        while True:
-            until = self.deadline if not others else min(self.deadline, time.monotonic() + TURN_SECONDS)
-            left = until - time.monotonic()
-            if left <= 0:
-                return False
+        while (left := self.deadline - time.monotonic()) > 0:
             page = yield from wait_for_events(self.context, start, end, after, min(left, LOOK_SECONDS))
             if page is None:
                 continue
-            if page.compacted or self.context.backend.pooled(self.lease) is not self.client_session:
+            if page.compacted or not self._has_session():
                 return False
-            for event in page.events:
-                if _frees_item(event):
-                    return True
-                others.discard(event.name[skip:].removesuffix(b"/c"))
-            if is_next_free and not others:
-                return True
-            if others and not page.events:
-                return False
-            after = page.complete
-
-    def _wait_behind(self, rank: int) -> Flow[bool]:
-        """Wait until the consumer FRONT places ahead leaves the line. Return whether a local read is enough."""
-        start, _ = self.name.span(b"w/")
-        assert self.place is not None, "only a consumer in the line has a rank"
-        limit = rank - FRONT + 1
-        line = yield from self.context.backend.range(start, self.place, limit, True, self._query_seconds())
-        until = min(self.deadline, time.monotonic() + BEHIND_SECONDS)
-        if not line.rows:
-            return True
-        before, after = line.rows[-1].key, line.revision
-        while (left := until - time.monotonic()) > 0:
-            page = yield from wait_for_events(self.context, before, before + b"\0", after, left)
-            if page is None:
-                continue
-            if page.compacted or self.context.backend.pooled(self.lease) is not self.client_session:
-                return False
-            if page.events:
+            if any(_frees_item(event) for event in page.events):
                 return True
             after = page.complete
-        return time.monotonic() < self.deadline
+        return False
 
     def withdraw(self) -> None:
         """Leave nothing behind: neither a place in the line nor a claim."""
@@ -481,7 +457,7 @@ class Consumer:
         if self.claiming is not None:
             _release_claim(self.name, self.client_session, *self.claiming)
         if self.place is not None:
-            take_back(self.context, self.client_session, [], [commands.do_delete(self.place)])
+            take_back(self.context, self.client_session, [], [commands.do_delete(self.place.key)])
         self.claiming = self.place = None
 
 
