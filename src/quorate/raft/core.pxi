@@ -33,6 +33,8 @@ cdef NativeMessage *send(Core *core, NativeUpdate *update, uint8_t type, uint64_
     """
     cdef vector[NativeMessage] *queue = &update.messages
     cdef NativeMessage *message
+    # A crash would break a promise that left early: the node would restart without the vote or the entries that it
+    # reported.
     if after and not QUORATE_MUTATION(core, ACK_BEFORE_PERSIST):
         queue = &update.messages_after
     queue.resize(queue.size() + 1)
@@ -59,7 +61,8 @@ cdef Progress *progress_of(Core *core, uint64_t id) noexcept nogil:
 cdef uint64_t own_value(Core *core, Quantity quantity) noexcept nogil:
     if quantity == MATCH:
         # Dissertation §10.2.1: the leader sends entries while it writes them. So its own log counts like that of a
-        # follower, only as far as it is durable.
+        # follower, only as far as it is durable. Otherwise, with three nodes, an entry could be committed while it is on a
+        # single disk. If the leader then crashed, it and the third node could form a majority without that entry.
         if QUORATE_MUTATION(core, LEADER_COUNTS_UNPERSISTED):
             return core.log.last_index
         return core.persisted_index
@@ -108,11 +111,15 @@ cdef uint64_t majority_value(Core *core, Quantity quantity) noexcept nogil:
     cdef Configuration *configuration = configuration_of(core)
     cdef uint64_t incoming, outgoing
     cdef vector[uint64_t] voters_and_learners
+    # Learners do not count. They do not vote, so an entry on the leader and its learners could be missing on the next
+    # leader.
     if QUORATE_MUTATION(core, LEARNER_COUNTS_IN_QUORUM) and configuration.learners.size():
         voters_and_learners = configuration.incoming
         voters_and_learners.insert(voters_and_learners.end(), configuration.learners.begin(), configuration.learners.end())
         return majority_of(core, &voters_and_learners, quantity)
     incoming = majority_of(core, &configuration.incoming, quantity)
+    # While some nodes know only the old configuration, a majority of the old voters can elect a leader. An entry that only
+    # the new voters have would then be lost.
     if configuration.outgoing.empty() or QUORATE_MUTATION(core, JOINT_NEEDS_ONE_MAJORITY):
         return incoming
     outgoing = majority_of(core, &configuration.outgoing, quantity)
@@ -143,6 +150,7 @@ cdef Tally tally_votes(Core *core) noexcept nogil:
     cdef Tally outgoing = tally_of(core, &configuration.outgoing)
     if QUORATE_MUTATION(core, JOINT_NEEDS_ONE_MAJORITY):
         return incoming
+    # With one half alone, the old voters could elect one leader and the new voters another in the same term.
     if configuration.incoming.empty() or incoming == TALLY_LOST or outgoing == TALLY_LOST:
         return TALLY_LOST
     if incoming == TALLY_WON and outgoing == TALLY_WON:
@@ -157,6 +165,8 @@ cdef int append_entry(Core *core, EntryRef *ref) except -1 nogil:
     cdef entry appended = entry_retained(<const entry *>ref)
     cdef Configuration configuration
     log_append(&core.log, &appended)
+    # A node does not always learn that an entry is committed. If it waited for that, it could lag several changes behind,
+    # and use a majority that no longer overlaps that of the others.
     if appended.kind == ENTRY_CONFIGURATION:
         configuration_decode(entry_bytes(&appended), appended.length, &configuration)
         log_append_configuration(&core.log, core.log.last_index, &configuration)
@@ -212,12 +222,14 @@ cdef int truncate_conflict(Core *core, uint64_t index) except -1 nogil:
     Their configurations are undone (§6), and an entry with the same index must be written again.
     """
     cdef deque[pair[uint64_t, Configuration]] configurations
+    # A node that kept a truncated configuration would count majorities among members that the cluster never agreed on.
     if QUORATE_MUTATION(core, CONFIG_NOT_UNDONE):
         configurations = core.log.configurations
         log_truncate(&core.log, index)
         core.log.configurations.swap(configurations)
     else:
         log_truncate(&core.log, index)
+    # The disk has the old entries at these indexes. The new ones must not count as written before they are.
     core.persisted_index = min(core.persisted_index, core.log.last_index)
     core.submitted_index = min(core.submitted_index, core.log.last_index)
     return adopt_configuration(core)
@@ -329,8 +341,9 @@ cdef int finish_update(Core *core, NativeUpdate *update) except -1 nogil:
         if vote_or_term_changed:
             core.hard_state_ticket = write.ticket
 
-    # Figure 2: term and vote are updated on stable storage before responding to RPCs. A node that forgot them in a crash
-    # could vote twice. So no message leaves before they are durable.
+    # Figure 2: term and vote are updated on stable storage before responding to RPCs. A node that forgot its vote in a
+    # crash could vote twice. One that forgot its term could accept entries from a leader that it has helped to depose. So
+    # no message leaves before both are durable.
     hold = core.hard_state_ticket > core.durable_ticket and not QUORATE_MUTATION(core, ACK_BEFORE_PERSIST)
     if hold and not update.messages.empty():
         if not update.messages_after.empty():

@@ -52,6 +52,8 @@ cdef int campaign(Core *core, NativeUpdate *update, bint pre_vote, bint transfer
     core.campaign_transfer = False
     if pre_vote:
         core.role = PRE_CANDIDATE
+        # A pre-candidate keeps its term. If it raised the term, a node that was cut off would return with a high one and
+        # depose a healthy leader.
         if QUORATE_MUTATION(core, PRE_VOTE_BUMPS_TERM):
             core.current_term = term
             term += 1
@@ -83,6 +85,7 @@ cdef int campaign(Core *core, NativeUpdate *update, bint pre_vote, bint transfer
 cdef int record_vote(Core *core, uint64_t voter, bint granted) except -1 nogil:
     """Record the first answer of ``voter``. The network may deliver an answer twice, but a voter has one vote."""
     cdef size_t i
+    # If a duplicate counted, two candidates could each reach a majority with the votes of a minority.
     if not QUORATE_MUTATION(core, COUNT_REPLY_TWICE):
         for i in range(core.votes.size()):
             if core.votes[i].first == voter:
@@ -115,12 +118,16 @@ cdef int become_leader(Core *core, NativeUpdate *update) except -1 nogil:
     """Start to lead ``current_term`` with an empty entry, and tell the others at once (Raft §5.2)."""
     cdef EntryRef noop
     cdef uint64_t index
+    # Figure 3, Leader Append-Only: the new leader keeps the entries beyond its commit index. An earlier leader may have
+    # committed them without telling this node, and dropping them would lose acknowledged writes.
     if QUORATE_MUTATION(core, LEADER_APPENDS_OVER) and core.log.last_index > core.commit_index:
         truncate_conflict(core, core.commit_index + 1)
     core.role = LEADER
     core.leader = core.id
     core.suspects_leader = False
     core.votes.clear()
+    # Figure 2: match indexes start at 0. Those of an earlier term may describe entries that another leader has replaced
+    # since, and would commit an entry that no majority has.
     core.progress.clear()
     core.rounds.clear()
     core.round = 0
@@ -152,6 +159,7 @@ cdef bint has_live_leader(Core *core, bint pre_vote) noexcept nogil:
     Such a node ignores candidates: a removed or isolated node must not depose a leader that works. A pre-vote always follows
     this rule (§9.6), a vote follows it with ``check_quorum``.
     """
+    # The promise behind a lease holds even if the leader seems to be gone: it may be cut off and still serve reads.
     if vote_promised(core) and not QUORATE_MUTATION(core, LEASE_IGNORES_VOTE_PROMISE):
         return True
     if not (core.settings.check_quorum or pre_vote) or core.leader == 0 or core.suspects_leader:
@@ -167,12 +175,15 @@ cdef int on_request_vote(Core *core, NativeUpdate *update, const NativeMessage *
     cdef bint may_vote, up_to_date, granted
     cdef uint64_t bound = incarnation_of(configuration_of(core), message.sender)
     if bound and bound != message.incarnation and message.configuration_index <= core.configuration_index:
-        # The candidate lost its data directory, and with it perhaps a vote in this term. An operator must remove the member
-        # and add it again. A candidate with a newer configuration than this node may be bound to its new incarnation there.
+        # The candidate lost its data directory, and with it perhaps a vote in this term, so it could win a term in which it
+        # has already elected another node. An operator must remove the member and add it again. A candidate with a newer
+        # configuration than this node may be bound to its new incarnation there.
         core.rejected[REJECT_INCARNATION] += 1
         return 0
-    # Raft §5.4.1, the election restriction: a voter refuses a candidate whose log ends in a lower term, or is shorter in the
-    # same term. Every committed entry is on a majority, so a candidate that lacks one cannot win.
+    # Raft §5.4.1, the election restriction: a voter refuses a candidate whose log ends in a lower term, or is shorter in
+    # the same term. Every committed entry is on a majority, so a candidate that lacks one cannot win. Without this rule it
+    # could, and it would overwrite that entry on all other nodes. The term comes first because a long log may consist of
+    # entries that a deposed leader never committed.
     up_to_date = message.log_term > core.log.last_term or (
         message.log_term == core.log.last_term and message.index >= core.log.last_index
     )
@@ -181,10 +192,14 @@ cdef int on_request_vote(Core *core, NativeUpdate *update, const NativeMessage *
     if message.pre_vote:
         may_vote = message.term > core.current_term
     else:
-        # Raft §5.2: one vote in each term, for the first candidate that asks.
+        # Raft §5.2: one vote in each term, for the first candidate that asks. Any two majorities share a voter. If that
+        # voter could vote twice, the term could have two leaders, which would write different entries with the same index
+        # and term.
         may_vote = core.voted_for == message.sender or (core.voted_for == 0 and core.leader == 0)
         if QUORATE_MUTATION(core, VOTE_TWICE):
             may_vote = True
+    # The old leader may still hold a lease. With this vote a new leader could commit a write while the old one serves reads
+    # without it.
     if may_vote and vote_promised(core) and not QUORATE_MUTATION(core, LEASE_IGNORES_VOTE_PROMISE):
         may_vote = False
     granted = may_vote and up_to_date
@@ -208,10 +223,13 @@ cdef int on_request_vote(Core *core, NativeUpdate *update, const NativeMessage *
 cdef int on_request_vote_response(Core *core, NativeUpdate *update, const NativeMessage *message) except -1 nogil:
     """Count a vote. Answers to an earlier campaign, and those of learners, do not count."""
     cdef Tally tally
+    # A learner is not part of any quorum. A majority that included it need not overlap a majority of the voters.
     if not is_voter(configuration_of(core), message.sender):
         core.rejected[REJECT_STALE] += 1
         return 0
     if message.pre_vote:
+        # A pre-vote binds nobody, and a node may grant it to several candidates. If a candidate counted a late one as a
+        # vote, two nodes could win the same term.
         if core.role != PRE_CANDIDATE or (message.success and message.term != core.current_term + 1):
             core.rejected[REJECT_STALE] += 1
             return 0
@@ -232,7 +250,8 @@ cdef int on_request_vote_response(Core *core, NativeUpdate *update, const Native
 cdef int tick_leader(Core *core, NativeUpdate *update) except -1 nogil:
     """Step down if this node can no longer lead; else send the heartbeat that is due."""
     if core.settings.check_quorum and not QUORATE_MUTATION(core, CHECK_QUORUM_NEVER):
-        # Dissertation §6.2: a leader without contact to a majority steps down, so that its clients look for another one.
+        # Dissertation §6.2: a leader without contact to a majority steps down. Otherwise its clients would wait for commits
+        # that never come, and followers that still hear it would refuse to vote for a leader that can commit.
         if core.now_us - min(core.now_us, majority_value(core, CONTACT)) > core.settings.election_timeout_max_us:
             return become_follower(core, update, core.current_term, 0)
     if disk_is_slow(core):
@@ -269,6 +288,7 @@ cdef int on_tick(Core *core, NativeUpdate *update) except -1 nogil:
 
 cdef int on_campaign(Core *core, NativeUpdate *update) except -1 nogil:
     """Campaign at once because the caller wishes it; a promise to the leader still holds."""
+    # A candidate votes for itself, which would break the promise on which the leader's lease depends.
     if core.role == LEADER or not may_campaign(core) or (
         vote_promised(core) and not QUORATE_MUTATION(core, LEASE_IGNORES_VOTE_PROMISE)
     ):
@@ -296,6 +316,7 @@ cdef int on_leader_connection_closed(Core *core, NativeUpdate *update) except -1
 
 cdef int on_forget_leader(Core *core, NativeUpdate *update) except -1 nogil:
     """Vote for other candidates from now on, as if the leader had been silent. A promise of a lease is kept."""
+    # A node that forgot its leader during the promise could help to elect another one before the lease ends.
     if core.role != FOLLOWER or core.leader == 0 or vote_promised(core):
         core.rejected[REJECT_EVENT] += 1
         return 0
@@ -368,6 +389,8 @@ cdef int maybe_send_timeout_now(Core *core, NativeUpdate *update) except -1 nogi
     if core.transfer_target == 0 or core.transfer_sent:
         return 0
     peer = progress_of(core, core.transfer_target)
+    # A target with a shorter log would depose this leader and might then lose the election, leaving the cluster without
+    # one.
     if peer == NULL or peer.match_index < core.log.last_index:
         return 0
     send(core, update, TIMEOUT_NOW, core.transfer_target, False)
@@ -377,6 +400,7 @@ cdef int maybe_send_timeout_now(Core *core, NativeUpdate *update) except -1 nogi
 
 cdef int on_timeout_now(Core *core, NativeUpdate *update, const NativeMessage *message) except -1 nogil:
     """The leader asks this node to take over: campaign at once, and without a pre-vote, which the others would refuse."""
+    # A transfer bypasses the rule that protects a live leader, so only that leader may start one.
     if not may_campaign(core) or core.role == LEADER or core.leader != message.sender:
         core.rejected[REJECT_STALE] += 1
         return 0

@@ -168,7 +168,10 @@ cdef class Raft:
         core.submitted_hard_state.vote = vote
         core.submitted_hard_state.commit = core.commit_index
         core.configuration_index = core.log.configurations.back().first
-        core.last_leader_contact_us = now  # with leases: this node may have promised its vote before the restart
+        # With leases, this node may have promised before the restart not to vote. If it voted at once, a new leader could
+        # commit writes while the old one still serves reads.
+        core.last_leader_contact_us = now
+        # If every run began at the same token, a late answer to an earlier run could give a new read an old index.
         core.read_token = 0 if core.mutation == READ_TOKEN_REUSED else random_below(core, <uint64_t>1 << 62) ^ now
         reset_election_deadline(core)
         save_previous_state(core)

@@ -34,6 +34,7 @@ cdef int answer_read(
     if status != ACCEPTED:
         update.reads.push_back(result)
     else:
+        # A state machine that has not reached `index` lacks writes that were acknowledged before the read began.
         core.ready_reads.push_back(result)
     return 0
 
@@ -42,6 +43,8 @@ cdef bint lease_is_valid(Core *core) noexcept nogil:
     """Whether no other leader can exist yet, because a majority promised not to vote (dissertation §6.4.1)."""
     if not core.settings.lease_reads or core.transfer_target:
         return False  # the target of a transfer may win at any moment
+    # Every read compares the clock. A process that was paused has not noticed that it was replaced, and would serve stale
+    # reads if the lease ended only at its next tick.
     return core.now_us < core.lease_until_us or (QUORATE_MUTATION(core, LEASE_IGNORES_PAUSE) and core.lease_until_us > 0)
 
 
@@ -57,13 +60,16 @@ cdef int on_read_index(
     pending.index = core.commit_index
     if core.commit_index < core.term_start_index and not QUORATE_MUTATION(core, READ_BEFORE_COMMIT):
         # Raft §8: a new leader has every committed entry, but learns which ones are committed only when it commits an entry
-        # of its own term. assign_read_indexes() continues then.
+        # of its own term. Until then its commit index may be below a write that its predecessor acknowledged, and a read at
+        # that index would miss the write. assign_read_indexes() continues after the commit.
         pending.round = 0
         pending.index = 0
     elif (not bypass_lease and lease_is_valid(core)) or QUORATE_MUTATION(core, READ_WITHOUT_QUORUM):
         return answer_read(core, update, id, requester, core.commit_index, ACCEPTED)
     else:
-        # The current round may have been answered before the read arrived, which would prove nothing. Wait for the next.
+        # Without a lease, a majority must confirm the leader. One that was cut off and replaced would otherwise serve
+        # values that its successor has overwritten. The current round may have been answered before the read arrived, which
+        # would prove nothing, so the read waits for the next one.
         pending.round = core.round + 1
         core.needs_round = True
     core.pending_reads.push_back(pending)
@@ -89,6 +95,7 @@ cdef int advance_confirmed_round(Core *core, NativeUpdate *update) except -1 nog
         core.confirmed_round = confirmed
         while not core.rounds.empty() and core.rounds.front().number <= confirmed:
             # Dissertation §6.4.1: the lease starts when the round was sent, because the voters' promises may be that old.
+            # Counted from the answers, it could outlast the promises by the delay of the network.
             core.lease_until_us = core.rounds.front().sent_at_us + core.settings.lease_us
             core.rounds.pop_front()
     while not core.pending_reads.empty():
@@ -122,6 +129,8 @@ cdef int forward_read(Core *core, NativeUpdate *update, uint64_t id) except -1 n
         return answer_read(core, update, id, core.id, 0, NO_LEADER)
     if core.forwarded_reads.size() + core.ready_reads.size() >= core.settings.max_pending_reads:
         return answer_read(core, update, id, core.id, 0, OVERLOADED)
+    # If a token were used twice, the index for an earlier read could answer this one, which would miss the writes in
+    # between.
     core.read_token += 1
     forwarded.token = core.read_token
     forwarded.id = id

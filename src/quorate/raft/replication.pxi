@@ -116,8 +116,9 @@ cdef int broadcast_heartbeat(Core *core, NativeUpdate *update) except -1 nogil:
     while member != core.progress.end():
         peer = &dereference(member).second
         heartbeat = send(core, update, HEARTBEAT, dereference(member).first, False)
-        # A heartbeat does not compare the logs, as AppendEntries does. So the peer may commit only what it has acknowledged:
-        # the rest of its log may conflict with the leader's.
+        # A heartbeat does not compare the logs, as AppendEntries does. So the peer may commit only what it has
+        # acknowledged. The rest of its log may conflict with the leader's, and it would apply entries that no other node
+        # applies.
         heartbeat.commit = min(core.commit_index, peer.match_index)
         heartbeat.round = core.round
         postincrement(member)
@@ -194,6 +195,8 @@ cdef int advance_configuration(Core *core, NativeUpdate *update) except -1 nogil
     cdef ordered_map[uint64_t, string].iterator known
     cdef uint64_t id
     cdef bint changed = False
+    # The rules of on_propose_change() hold for the leader's own changes too. If it left a joint configuration before that
+    # is committed, the old voters alone and the new voters alone could each elect a leader.
     if core.role != LEADER or core.configuration_index > core.commit_index:
         return 0
     if core.commit_index < core.term_start_index:
@@ -204,6 +207,8 @@ cdef int advance_configuration(Core *core, NativeUpdate *update) except -1 nogil
         configuration_change(configuration, &no_changes, JOINT_LEAVE, &next)
         append_configuration(core, &next)
         return send_appends(core, update)
+    # A removed leader that stayed would keep the voters from electing one of themselves, until an operator shuts it down.
+    # It steps down only now, because it may have been the only node with the entry that removes it.
     if not is_voter(configuration, core.id):
         if QUORATE_MUTATION(core, REMOVED_LEADER_STAYS):
             return 0
@@ -245,6 +250,7 @@ cdef int accept_append(
     cdef NativeMessage *response
     if message.quiet:
         return 0
+    # The leader may commit on this answer. If it left before the write, a crash could take the entry from that majority.
     response = send(core, update, APPEND_ENTRIES_RESPONSE, message.sender, True)
     response.success = True
     response.index = match_index
@@ -299,6 +305,8 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
         prev = core.commit_index
         agrees = True
     else:
+        # Rule 2, Log Matching (§5.3): if the previous entry has the leader's term, all earlier entries agree too. Without
+        # this check, new entries could follow entries of a deposed leader, and committing them would commit those too.
         agrees = log_matches(&core.log, prev, message.log_term)
         if QUORATE_MUTATION(core, APPEND_WITHOUT_PREV_CHECK) and prev <= core.log.last_index:
             agrees = True
@@ -314,15 +322,18 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
         if index <= core.log.last_index:
             if log_matches(&core.log, index, ref.term):
                 continue
-            # Rule 3: remove entries only if they conflict. A late message may be shorter than the log, and the entries after it
-            # may already be acknowledged.
+            # Rule 3: remove entries only if they conflict. A late message may be shorter than the log, and the entries
+            # after it may already be acknowledged. The leader counts them toward a majority, so dropping them could lose a
+            # committed entry.
             truncate_conflict(core, index)
         append_entry(core, ref)  # rule 4
     if message.commit > core.commit_index:
         # Rule 5: commit at most up to the last entry of this message. Later ones were not compared with the leader's log.
+        # They may come from a deposed leader, and this node would apply other commands than the rest of the cluster.
         if QUORATE_MUTATION(core, COMMIT_BEYOND_MATCH):
             last = core.log.last_index
         core.commit_index = max(core.commit_index, min(message.commit, last))
+    # Acknowledge the end of the message, not of the log. The leader would count later entries as copies of its own.
     return accept_append(core, update, message, message.index + count)
 
 
@@ -330,7 +341,8 @@ cdef int on_heartbeat(Core *core, NativeUpdate *update, const NativeMessage *mes
     """Follow the leader for another election timeout, and tell it whether this disk has space."""
     cdef NativeMessage *response
     on_leader_contact(core, update, message.sender)
-    # The leader names only entries that this node has acknowledged. Check it all the same: it costs nothing.
+    # The leader names only entries that this node has acknowledged. The check keeps a faulty message from moving the commit
+    # index beyond the log.
     if message.commit > core.commit_index and message.commit <= core.log.last_index:
         core.commit_index = message.commit
     response = send(core, update, HEARTBEAT_RESPONSE, message.sender, False)
@@ -344,6 +356,7 @@ cdef int on_heartbeat(Core *core, NativeUpdate *update, const NativeMessage *mes
 cdef int record_response(Core *core, NativeUpdate *update, Progress *peer, uint64_t round) except -1 nogil:
     """Note that the peer is active, and that it followed this leader when it received a message of ``round``."""
     peer.last_response_us = core.now_us
+    # An answer to a round that was not sent yet would confirm future reads without asking the peer.
     if round > peer.acked_round and round <= core.round:
         peer.acked_round = round
         advance_confirmed_round(core, update)
@@ -384,6 +397,7 @@ cdef int on_append_rejected(Core *core, NativeUpdate *update, const NativeMessag
         stale = message.reject_index <= peer.match_index or message.reject_index >= peer.next_index
     elif peer.mode == PROBE:
         stale = message.reject_index != peer.next_index - 1
+    # Acting on a late rejection would send entries again that the peer has, and stall the pipeline.
     if stale:
         core.rejected[REJECT_STALE] += 1
         return 0
@@ -402,6 +416,7 @@ cdef int on_append_entries_response(Core *core, NativeUpdate *update, const Nati
     if core.role != LEADER or peer == NULL:
         core.rejected[REJECT_SENDER] += 1
         return 0
+    # No correct peer acknowledges an entry that this leader lacks. Such a match index would count toward future entries.
     if message.success and message.index > core.log.last_index:
         core.rejected[REJECT_INDEX] += 1
         return 0
@@ -413,6 +428,7 @@ cdef int on_append_entries_response(Core *core, NativeUpdate *update, const Nati
     while not peer.inflights.empty() and peer.inflights.front().last_index <= message.index:
         peer.inflight_bytes -= peer.inflights.front().bytes
         peer.inflights.pop_front()
+    # Answers may arrive out of order, so the match index never moves back.
     if message.index > peer.match_index:
         peer.match_index = message.index
         peer.next_index = max(peer.next_index, message.index + 1)

@@ -3,10 +3,12 @@
 cdef int become_follower(Core *core, NativeUpdate *update, uint64_t term, uint64_t leader) except -1 nogil:
     """Follow ``leader`` (0: not known yet) in ``term``, which is the current term or a higher one."""
     if term > core.current_term:
-        # Raft §5.1: a higher term replaces the own one, and this node has not voted in it.
+        # Raft §5.1: a higher term replaces the current one, and this node has not voted in it. Only a new term clears the
+        # vote: a candidate that steps down within its term and forgot its vote could vote a second time.
         core.current_term = term
         core.voted_for = 0
     if core.role == LEADER:
+        # Another leader may already have committed newer writes, so the pending reads could return stale values.
         fail_pending_reads(core, update, LEADER_CHANGED)
         core.progress.clear()
         core.rounds.clear()

@@ -87,8 +87,10 @@ cdef int on_install_snapshot(Core *core, NativeUpdate *update, const NativeMessa
     cdef SnapshotChunk *incoming = &core.incoming_snapshot
     on_leader_contact(core, update, message.sender)
     if message.index <= core.commit_index:
-        # This node has committed everything in the snapshot. Loading it would throw away later entries (§7).
+        # This node has committed everything in the snapshot. Loading it would move the state machine back in time, and
+        # could discard later entries that this node has acknowledged (§7).
         return accept_append(core, update, message, core.commit_index)
+    # Two leaders may have different bytes for the same index and term. Chunks of both would add up to a corrupt snapshot.
     if not (incoming.index == message.index and incoming.term == message.log_term and incoming.size == message.size
             and incoming.digest == message.digest):
         if incoming.done:
@@ -146,17 +148,21 @@ cdef int on_snapshot_persisted(Core *core, NativeUpdate *update, const NativeEve
         core.rejected[REJECT_EVENT] += 1
         return 0
     if event.index > core.commit_index:
+        # The snapshot replaces entries that may have changed the members. With its old configuration, this node could win
+        # an election among voters that are no longer a majority.
         if QUORATE_MUTATION(core, SNAPSHOT_WITHOUT_CONFIGURATION):
             configuration = configuration_of(core)
         log_continues = log_matches(&core.log, event.index, event.term)
         if QUORATE_MUTATION(core, SNAPSHOT_KEEPS_CONFLICT) and core.log.last_index > event.index:
             log_continues = True
         if log_continues:
-            # Figure 13, rule 6: the log has the last entry of the snapshot, so the entries after it are kept.
+            # Figure 13, rule 6: the log has the last entry of the snapshot, so the entries after it are kept. This node may
+            # have acknowledged them, and the leader may count them toward a majority.
             log_compact(&core.log, event.index)
             core.log.snapshot_term = event.term
         else:
-            # Figure 13, rule 7: the log is shorter, or conflicts with committed entries. Discard all of it.
+            # Figure 13, rule 7: the log is shorter, or conflicts with committed entries. Discard all of it. Entries after a
+            # conflict come from a deposed leader; behind the snapshot they would look like its valid continuation.
             log_reset(&core.log, event.index, event.term, configuration_index, configuration)
         core.submitted_index = max(min(core.submitted_index, core.log.last_index), event.index)
         core.persisted_index = max(min(core.persisted_index, core.log.last_index), event.index)

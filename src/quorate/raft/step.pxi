@@ -141,6 +141,7 @@ cdef int on_receive(Core *core, NativeUpdate *update, const NativeMessage *messa
     cdef uint8_t type = message.type
     cdef int reason = validate_message(core, message)
     cdef bint from_leader
+    # A member with an empty disk may vote twice in a term, or elect a leader that lacks entries which it had acknowledged.
     if reason < 0 and wrong_incarnation(core, message):
         reason = REJECT_INCARNATION
     elif reason < 0 and not may_be_unknown_peer(type) and message.sender != core.leader and not is_member(
@@ -165,6 +166,8 @@ cdef int on_receive(Core *core, NativeUpdate *update, const NativeMessage *messa
 
     from_leader = type in (APPEND_ENTRIES, HEARTBEAT, INSTALL_SNAPSHOT)
     if message.term < core.current_term:
+        # Raft §5.1: the sender has missed an election. A deposed leader could otherwise overwrite its successor's entries,
+        # and an old vote or acknowledgement could count in this term.
         return answer_older_term(core, update, message)
     if message.term > core.current_term:
         if type == REQUEST_VOTE:
@@ -180,11 +183,15 @@ cdef int on_receive(Core *core, NativeUpdate *update, const NativeMessage *messa
             if not message.pre_vote:
                 become_follower(core, update, message.term, 0)
         elif type == REQUEST_VOTE_RESPONSE and message.pre_vote and message.success:
-            pass  # the term that the pre-vote asked about, which no node has entered
+            pass  # no node has entered the term that the pre-vote asked about; adopting it would end the campaign
         else:
+            # Raft §5.1: a node of an older term steps down. A leader or candidate that kept its role would use the votes of
+            # the old term to lead the new one, which may already have a leader.
             become_follower(core, update, message.term, message.sender if from_leader else 0)
     elif from_leader and (core.role == LEADER or (core.leader and core.leader != message.sender)):
-        core.rejected[REJECT_SENDER] += 1  # Raft §5.2, Election Safety: a term has at most one leader
+        # Raft §5.2, Election Safety: a term has at most one leader. Entries of a second one would have the same indexes
+        # and terms as those of the first, and no later check could tell them apart.
+        core.rejected[REJECT_SENDER] += 1
         return 0
     learn_incarnation(core, update, message)
 
@@ -215,6 +222,7 @@ cdef uint8_t proposal_status(Core *core, const vector[EntryRef] *entries) noexce
     cdef uint64_t limit = core.settings.max_uncommitted_bytes
     cdef size_t i
     if core.transfer_target:
+        # With new entries the target might never catch up, and it would lose the election.
         return TRANSFERRING
     if disk_is_slow(core):
         return STALLED
@@ -288,9 +296,8 @@ cdef int on_forward_read(Core *core, NativeUpdate *update, const NativeMessage *
 cdef int on_propose_change(Core *core, NativeUpdate *update, const NativeEvent *event) except -1 nogil:
     """Append a change of the members (Raft §6, dissertation §4.1).
 
-    Only one change may be uncommitted, because the majorities of two changes need not overlap. And the leader must have
-    committed an entry of its term first: otherwise an earlier leader's change could still be committed beside this one (a bug
-    of the dissertation that its author reported to the raft-dev list in 2015).
+    Only one change may be uncommitted, and the leader must have committed an entry of its term first. The second rule is
+    missing from the dissertation; its author reported that to the raft-dev list in 2015.
     """
     cdef Configuration *current = configuration_of(core)
     cdef Configuration next
@@ -303,8 +310,12 @@ cdef int on_propose_change(Core *core, NativeUpdate *update, const NativeEvent *
     elif disk_is_slow(core):
         status = STALLED
     elif core.commit_index < core.term_start_index and not QUORATE_MUTATION(core, CHANGE_BEFORE_COMMIT):
+        # An earlier leader may have left an uncommitted change on another node. That node could still be elected by a
+        # majority of its configuration, which need not overlap a majority of this one, and overwrite committed entries.
         status = NO_COMMIT_IN_TERM
     elif core.configuration_index > core.commit_index and not QUORATE_MUTATION(core, TWO_CHANGES_IN_FLIGHT):
+        # From {1, 2, 3} through {1, 2, 3, 4} to {1, 2, 3, 4, 5}: nodes 1 and 2 might know neither change and elect one
+        # leader, while 3, 4 and 5 elect another.
         status = CHANGE_IN_FLIGHT
     elif not current.outgoing.empty() and event.mode != JOINT_LEAVE:
         status = CHANGE_IN_FLIGHT
