@@ -138,18 +138,21 @@ def put(
     >>> len(commands.put("key", b"value"))
     38
     """
-    cdef _Draft out = _Draft.__new__(_Draft)
+    cdef sink out = sink(NULL, 0, 0)  # not a _Draft, which would make the most frequent command a tenth slower
     cdef view name
     cdef view content
     view_of(key, &name)
     view_of(value, &content)
-    begin_command(
-        &out.to, OPERATION_PUT, COMMAND_OWNED if owned else 0, session, number, mark, fence,
-        <size_t> name.length + content.length + 6, version
-    )
-    put_short_bytes(&out.to, name)
-    put_long_bytes(&out.to, content)
-    return finish_command(&out.to)
+    try:
+        begin_command(
+            &out, OPERATION_PUT, COMMAND_OWNED if owned else 0, session, number, mark, fence,
+            <size_t> name.length + content.length + 6, version
+        )
+        put_short_bytes(&out, name)
+        put_long_bytes(&out, content)
+        return finish_command(&out)
+    finally:
+        sink_free(&out)
 
 
 def delete(
