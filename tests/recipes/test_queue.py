@@ -12,6 +12,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from api.faces import url_of
 from node.clusters import until
 from quorate import InvalidArgument, Rejected, SessionLost
 from quorate.recipes import work_queue
@@ -445,3 +446,29 @@ def test_item_wakes_only_a_few_waiting_consumers(threads: quorate.Client, monkey
     for consumer in consumers:
         consumer.join(60)
         assert not consumer.is_alive()
+
+
+@pytest.mark.native
+def test_burst_costs_the_node_few_requests_per_item(one_node: quorate.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(work_queue, "TURN_SECONDS", 600.0)  # so that a slow machine causes no further requests
+    monkeypatch.setattr(work_queue, "BEHIND_SECONDS", 600.0)
+    count = 200
+
+    async def body() -> int:
+        async with await quorate.aio.connect(url_of(one_node)) as whole:
+            jobs = whole.namespace("burst/").queue("jobs")
+
+            async def consume() -> bytes:
+                async with await jobs.get(600) as item:  # type: ignore[union-attr]
+                    return item.value
+
+            consumers = [asyncio.ensure_future(consume()) for _ in range(count)]
+            while (before := await whole.status())["queues"]["parked"] < count:
+                await asyncio.sleep(0.01)
+            values = [b"%03d" % number for number in range(count)]
+            await jobs.put_many(values, timeout=60)
+            assert sorted(await asyncio.gather(*consumers)) == values
+            requests: int = (await whole.status())["clients"]["asks"] - before["clients"]["asks"]
+            return requests
+
+    assert asyncio.run(body()) <= 15 * count

@@ -37,6 +37,13 @@ def put(rig, count):
     rig.run(WorkQueue(producer, "q", 10.0).put([b"%d" % number for number in range(count)], 5.0), producer)
 
 
+def race(rig):
+    """Run all clients until they wait, in a random order."""
+    choose = random.Random(1).randrange
+    while rig.step(choose):
+        pass
+
+
 def received(tasks):
     return [int(task.value.value) for task in tasks]
 
@@ -67,7 +74,7 @@ def test_burst_of_items_has_a_constant_cost_per_item(rig, cost, consumers):
     tasks = wait_in_line(rig, consumers)
     cost.clear()
     put(rig, consumers)
-    rig.settle()
+    race(rig)
     assert received(tasks) == list(range(consumers))
     assert cost["requests"] <= 14 * consumers
     assert cost["rows"] <= 130 * consumers
@@ -83,8 +90,8 @@ def test_single_item_has_a_constant_cost(rig, cost, consumers):
     rig.settle()
     assert [task.done for task in tasks] == [True] + [False] * (consumers - 1)
     tasks += wait_in_line(rig, 1)
-    assert cost["requests"] <= 30
-    assert cost["rows"] <= 60
+    assert cost["requests"] <= 22
+    assert cost["rows"] <= 40
 
 
 @pytest.mark.parametrize("consumers", [10, 40])
@@ -103,11 +110,9 @@ def test_backlog_has_a_constant_cost_per_item(rig, cost, consumers):
     cost.clear()
     for client in [rig.client() for _ in range(consumers)]:
         rig.spawn(consume(WorkQueue(client, "q", 10.0)), client)
-    choose = random.Random(1).randrange  # so that the consumers race
-    while rig.step(choose):
-        pass
+    race(rig)
     assert sorted(values) == list(range(items))
-    assert cost["requests"] <= 16 * items
+    assert cost["requests"] <= 11 * items
 
 
 def test_consumers_keep_their_order_in_a_busy_cluster(rig):
