@@ -135,24 +135,28 @@ static inline int is_after(uint64_t mark, uint16_t rest, uint64_t other_mark, ui
     return rest > other_rest || (rest == other_rest && mark > other_mark);
 }
 
-/* Sort the few points of one bucket. Shell's gaps keep a crowded bucket, which only chosen names could produce, from
- * taking quadratic time. */
-static void sort_marks(uint64_t *marks, uint16_t *rests, uint32_t count) {
-    static const uint32_t gaps[] = {701, 301, 132, 57, 23, 10, 4, 1};
-    for (size_t g = count > 24 ? 0 : sizeof gaps / sizeof *gaps - 1; g < sizeof gaps / sizeof *gaps; g++) {
-        const uint32_t gap = gaps[g];
-        for (uint32_t i = gap; i < count; i++) {
-            const uint64_t mark = marks[i];
-            const uint16_t rest = rests[i];
-            uint32_t j = i;
-            for (; j >= gap && is_after(marks[j - gap], rests[j - gap], mark, rest); j -= gap) {
-                marks[j] = marks[j - gap];
-                rests[j] = rests[j - gap];
-            }
-            marks[j] = mark;
-            rests[j] = rest;
+/* One pass of Shell's sort. With a gap of 1 this is an insertion sort. */
+static inline void sort_with_gap(uint64_t *marks, uint16_t *rests, uint32_t count, uint32_t gap) {
+    for (uint32_t i = gap; i < count; i++) {
+        const uint64_t mark = marks[i];
+        const uint16_t rest = rests[i];
+        uint32_t j = i;
+        for (; j >= gap && is_after(marks[j - gap], rests[j - gap], mark, rest); j -= gap) {
+            marks[j] = marks[j - gap];
+            rests[j] = rests[j - gap];
         }
+        marks[j] = mark;
+        rests[j] = rest;
     }
+}
+
+/* Sort points that are already in the order of their buckets. No point leaves its bucket, so one insertion sort of the
+ * whole block takes linear time, and it mispredicts fewer branches than a sort of each bucket. Only chosen names can
+ * produce a crowded bucket; Shell's gaps then keep the sort from taking quadratic time. */
+static void sort_marks(uint64_t *marks, uint16_t *rests, uint32_t count, int is_crowded) {
+    static const uint32_t gaps[] = {701, 301, 132, 57, 23, 10, 4};
+    for (size_t g = 0; is_crowded && g < sizeof gaps / sizeof *gaps; g++) sort_with_gap(marks, rests, count, gaps[g]);
+    sort_with_gap(marks, rests, count, 1);
 }
 
 static void pad(const points *ring, points_block *block, uint16_t owner) {
@@ -202,7 +206,11 @@ static void fill_block(const points *ring, points_block *block, const uint8_t *r
     memset(buckets, 0, size * sizeof *buckets);
     for (uint32_t i = 0; i < count; i++) buckets[raw_hash(raw, i) >> shift & mask]++;
     uint32_t sum = 0;
-    for (uint32_t b = 0; b < size; b++) buckets[b] = sum += buckets[b];
+    int is_crowded = 0;
+    for (uint32_t b = 0; b < size; b++) {
+        is_crowded |= buckets[b] > SORT_SMALL;
+        buckets[b] = sum += buckets[b];
+    }
     /* Each bucket is filled from its end, so its entry ends up as the position of its first point. */
     for (uint32_t i = count; i-- > 0;) {
         const uint64_t hash = raw_hash(raw, i);
@@ -210,10 +218,7 @@ static void fill_block(const points *ring, points_block *block, const uint8_t *r
         marks[place] = mark_of(hash, raw_owner(raw, i));
         rests[place] = (uint16_t)hash;
     }
-    for (uint32_t b = 0; b < size; b++) {
-        const uint32_t start = buckets[b], end = b + 1 < size ? buckets[b + 1] : count;
-        if (end - start > 1) sort_marks(marks + start, rests + start, end - start);
-    }
+    sort_marks(marks, rests, count, is_crowded);
 }
 
 /* Allocate the blocks, each with room for its number of points. Returns 0, or -1 if out of memory. */
