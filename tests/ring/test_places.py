@@ -138,9 +138,9 @@ def test_only_the_last_node_can_be_removed(bucket: Bucket, oracle: Bucket, kind:
         places.remove("a")
     fewer = places.remove("c")
     assert (fewer.names, fewer.epoch) == (("a", "b"), 1)
-    with pytest.raises(InvalidArgument, match="no weights"):
+    with pytest.raises(InvalidArgument, match="does not support weights"):
         kind({"a": 2})
-    with pytest.raises(InvalidArgument, match="no weights"):
+    with pytest.raises(InvalidArgument, match="does not support weights"):
         places.with_weight("a", 2)
     with pytest.raises(InvalidArgument, match="buckets"):
         bucket(1, 0)

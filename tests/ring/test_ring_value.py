@@ -560,7 +560,7 @@ def test_invalid_batches_are_refused() -> None:
         ring.index_many(memoryview(b"abcdefgh").cast("B", [1, 8]), hashed=True)
     with pytest.raises(TypeError):
         ring.index_many([1, 2])
-    with pytest.raises(InvalidArgument, match="out must have 2 items, one a key, not 3"):
+    with pytest.raises(InvalidArgument, match="out must have 2 items, one for each key, not 3"):
         ring.index_many(array("Q", [1, 2]), array("i", [0, 0, 0]))
     with pytest.raises(TypeError, match="out must have items of 32-bit int, not of format 'Q'"):
         ring.index_many(array("Q", [1]), array("Q", [0]))

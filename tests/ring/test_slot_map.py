@@ -17,7 +17,7 @@ from effort import effort
 from quorate.errors import EmptyRing, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member, Plan, SlotMap, SlotMove
-from quorate.ring.slot_plan import NOBODY, caps, planned
+from quorate.ring.slot_plan import NO_OWNER, caps, plan_owners
 
 NAMES = [f"n{number}" for number in range(12)]
 WEIGHTS = st.one_of(st.just(1.0), st.integers(1, 5).map(float), st.floats(0.01, 100), st.floats(1e-9, 1e6))
@@ -46,24 +46,24 @@ def slow_plan(owners: list[int], weights: list[float]) -> list[int]:
     held = [0] * len(weights)
     after = list(owners)
     for slot, owner in enumerate(owners):
-        if owner != NOBODY and held[owner] < ceil(share[owner]):
+        if owner != NO_OWNER and held[owner] < ceil(share[owner]):
             held[owner] += 1
         else:
-            after[slot] = NOBODY
+            after[slot] = NO_OWNER
     takes = [0] * len(weights)
-    for _ in range(after.count(NOBODY)):
+    for _ in range(after.count(NO_OWNER)):
         node = max(range(len(weights)), key=lambda i: (share[i] - held[i] - takes[i], -i))
         takes[node] += 1
     receivers = iter([node for node, count in enumerate(takes) for _ in range(count)])
-    return [next(receivers) if owner == NOBODY else owner for owner in after]
+    return [next(receivers) if owner == NO_OWNER else owner for owner in after]
 
 
 @settings(max_examples=effort(150))
 @given(data=st.data(), weights=st.lists(WEIGHTS, min_size=1, max_size=8))
 def test_plans_follow_their_rule(data: st.DataObject, weights: list[float]) -> None:
-    owner = st.one_of(st.integers(0, len(weights) - 1), st.just(NOBODY))
+    owner = st.one_of(st.integers(0, len(weights) - 1), st.just(NO_OWNER))
     owners = data.draw(st.lists(owner, min_size=1, max_size=60))
-    assert planned(owners, weights) == slow_plan(owners, weights)
+    assert plan_owners(owners, weights) == slow_plan(owners, weights)
 
 
 @settings(max_examples=effort(100))
@@ -248,7 +248,7 @@ def test_byte_form_above_a_cap_is_refused() -> None:
     cases: list[tuple[tuple[int, ...], str]] = [
         ((0, 0, 0, 1), "cap of 2"),
         ((0, 1, 2, 1), "node 2"),
-        ((0, 1, NOBODY, 1), "node"),
+        ((0, 1, NO_OWNER, 1), "node"),
     ]
     for numbers, match in cases:
         with pytest.raises(InvalidArgument, match=match):

@@ -1,6 +1,6 @@
 """Consistent hashing and placement: which node owns a key.
 
-Stands alone: knows nothing of consensus, storage or sockets.
+This package must not depend on consensus, storage or sockets.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ try:
 except ModuleNotFoundError as error:
     if not (error.name or "").startswith("quorate.ring._"):
         raise
-    # Never a silent fallback to Python: a ring that is suddenly a hundred times slower is worse than none.
+    # There is no fallback to Python, which would silently make every lookup a hundred times slower.
     raise ImportError(
         f"the compiled module {error.name} is missing: run 'pip install .' in the source folder, or "
         "'python setup.py build_ext --inplace' to work there",

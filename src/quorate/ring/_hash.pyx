@@ -2,8 +2,8 @@
 # distutils: sources = csrc/xxh3.c csrc/crc32c.c
 """Hashes of keys: XXH3-64, XXH64 and CRC32C of a str or of bytes.
 
-A key is a ``str`` (its UTF-8 form is hashed) or a bytes-like object; both give the same hash for the same bytes. Nothing
-else is a key, so that no ``repr`` of an object is ever hashed by mistake.
+A key is a ``str``, which is hashed as UTF-8, or a bytes-like object. Other types are rejected, so that the ``repr`` of an
+object is never hashed by mistake.
 """
 
 from cpython.buffer cimport (
@@ -22,7 +22,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from quorate.errors import InvalidArgument
 
 cdef extern from "Python.h":
-    const char *PyUnicode_AsUTF8AndSize(object it, Py_ssize_t *size) except NULL
+    const char *PyUnicode_AsUTF8AndSize(object value, Py_ssize_t *size) except NULL
 
 cdef extern from "xxh3.h":
     uint64_t c_xxh64 "xxh64"(const void *bytes, size_t length, uint64_t seed) noexcept nogil
@@ -35,12 +35,12 @@ cdef object ZERO = 0
 ctypedef uint64_t (*hasher)(const void *bytes, size_t length, uint64_t seed) noexcept nogil
 
 
-cdef uint64_t _crc32c(const void *at, size_t length, uint64_t crc) noexcept nogil:
-    return c_crc32c(<uint32_t>crc, at, length)
+cdef uint64_t _crc32c(const void *data, size_t length, uint64_t crc) noexcept nogil:
+    return c_crc32c(<uint32_t>crc, data, length)
 
 
-cdef uint64_t _xxh3(const void *at, size_t length, uint64_t seed) noexcept nogil:
-    return xxh3_64(at, length, seed)
+cdef uint64_t _xxh3(const void *data, size_t length, uint64_t seed) noexcept nogil:
+    return xxh3_64(data, length, seed)
 
 
 cdef uint64_t hash_with(hasher function, object key, uint64_t seed) except? 0xffffffffffffffff:
@@ -80,19 +80,19 @@ cdef uint64_t hash_other_key(object key, uint64_t seed) except? 0xffffffffffffff
     return hash_with(_xxh3, key, seed)
 
 
-cdef uint64_t unsigned(object value, str name, uint64_t most) except? 0xffffffffffffffff:
+cdef uint64_t checked_unsigned(object value, str name, uint64_t maximum) except? 0xffffffffffffffff:
     if not isinstance(value, int):
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
-    if not 0 <= value <= most:
-        raise InvalidArgument(f"{name} must be from 0 to {most}, not {value}")
+    if not 0 <= value <= maximum:
+        raise InvalidArgument(f"{name} must be from 0 to {maximum}, not {value}")
     return value
 
 
 def hash64(key, seed=0):
     """Return XXH3-64 of a key, an integer from 0 to 2**64 - 1, like ``xxhash.xxh3_64_intdigest``.
 
-    ``key`` is a str (hashed as UTF-8) or bytes-like; anything else is a TypeError. A str without a UTF-8 form and a seed
-    outside of 64 bits are an InvalidArgument.
+    ``key`` is a str (hashed as UTF-8) or bytes-like. Raises TypeError for other types, and InvalidArgument for a str that
+    cannot be encoded or a seed that does not fit 64 bits.
 
     Source: the xxHash specification, XXH3 with 64-bit output and default secret.
 
@@ -101,23 +101,23 @@ def hash64(key, seed=0):
     >>> hash64("quorate") == hash64(b"quorate")
     True
     """
-    # Most callers give no seed, and the check of a Python int costs more than the hash.
-    return hash_key(key, 0 if seed is ZERO else unsigned(seed, "seed", 0xffffffffffffffff))
+    # Most callers pass no seed, and checking a Python int costs more than the hash.
+    return hash_key(key, 0 if seed is ZERO else checked_unsigned(seed, "seed", 0xffffffffffffffff))
 
 
 def xxh64(key, seed=0):
-    """XXH64 of a key, as ``xxhash.xxh64_intdigest`` gives it; keys and errors as for :func:`hash64`.
+    """Return the XXH64 of a key, like ``xxhash.xxh64_intdigest``. Keys and errors are those of :func:`hash64`.
 
     >>> hex(xxh64(b""))
     '0xef46db3751d8e999'
     """
-    return hash_with(c_xxh64, key, unsigned(seed, "seed", 0xffffffffffffffff))
+    return hash_with(c_xxh64, key, checked_unsigned(seed, "seed", 0xffffffffffffffff))
 
 
 def crc32c(data, crc=0):
-    """CRC32C (RFC 3720) of a str or bytes-like, carried on from ``crc``: ``crc32c(b, crc32c(a)) == crc32c(a + b)``.
+    """Return the CRC32C (RFC 3720) of a str or bytes, continued from ``crc``: ``crc32c(b, crc32c(a)) == crc32c(a + b)``.
 
     >>> hex(crc32c(b"123456789"))
     '0xe3069283'
     """
-    return <uint32_t>hash_with(_crc32c, data, unsigned(crc, "crc", 0xffffffff))
+    return <uint32_t>hash_with(_crc32c, data, checked_unsigned(crc, "crc", 0xffffffff))

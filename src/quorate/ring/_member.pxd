@@ -1,18 +1,18 @@
-"""What a node of a placement is, and the checks of its parts, for the compiled placements."""
+"""The Member class and the argument checks that the compiled placements share."""
 
 from libc.stdint cimport uint64_t
 
 cdef str checked_name(object name)
 cdef double checked_weight(object weight) except -1.0
 cdef str checked_zone(object zone)
-cdef str shown(object value)
-cdef uint64_t checked_unsigned(object value, str name, object least, object most) except? 0xffffffffffffffff
+cdef str short_repr(object value)
+cdef uint64_t checked_unsigned(object value, str name, object minimum, object maximum) except? 0xffffffffffffffff
 
-# name → Member, or None for one of weight 1 without a zone; of any form in which a constructor takes its nodes.
+# Accepts every form of a constructor's `nodes` argument.
 cdef dict members_of(object nodes)
 
 
 cdef class Member:
     cdef readonly str name
     cdef readonly double weight
-    cdef readonly str zone  # None if not stated
+    cdef readonly str zone  # None without a zone

@@ -1,5 +1,5 @@
 # distutils: language = c
-"""A member of a placement: a name, a weight and perhaps a zone, checked once. Knows no algorithm."""
+"""A member of a placement: a name, a weight and an optional zone, which are validated once."""
 
 from collections.abc import Mapping
 
@@ -11,35 +11,35 @@ from quorate import limits
 from quorate.errors import InvalidArgument
 
 cdef extern from "Python.h":
-    const char *PyUnicode_AsUTF8AndSize(object it, Py_ssize_t *size) except NULL
-    object PyUnicode_FromObject(object it)
+    const char *PyUnicode_AsUTF8AndSize(object value, Py_ssize_t *size) except NULL
+    object PyUnicode_FromObject(object value)
 
 cdef Py_ssize_t NAME_MAX = limits.NODE_NAME_MAX
 cdef double WEIGHT_MAX = limits.RING_WEIGHT_MAX
 
 
-cdef str shown(object value):
+cdef str short_repr(object value):
     """Return a value for an error message, shortened if it is long."""
     cdef str text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
-cdef str checked_text(object text, str what):
+cdef str checked_text(object text, str role):
     cdef Py_ssize_t size = 0
     if not PyUnicode_Check(text):
-        raise TypeError(f"a {what} must be a str, not {type(text).__name__}")
+        raise TypeError(f"a {role} must be a str, not {type(text).__name__}")
     try:
         PyUnicode_AsUTF8AndSize(text, &size)
     except UnicodeEncodeError as error:
         raise InvalidArgument(
-            f"a {what} must have a UTF-8 form, and {shown(text)} has a lone surrogate at index {error.start}"
+            f"a {role} must have a UTF-8 form, and {short_repr(text)} has a lone surrogate at index {error.start}"
         ) from None
     if not 0 < size <= NAME_MAX:
         raise InvalidArgument(
-            f"a {what} must not be empty" if size == 0
-            else f"a {what} has at most {NAME_MAX} bytes in UTF-8, and {shown(text)} has {size}"
+            f"a {role} must not be empty" if size == 0
+            else f"a {role} has at most {NAME_MAX} bytes in UTF-8, and {short_repr(text)} has {size}"
         )
-    # A subclass may compare and hash as it likes; only its text is taken.
+    # Convert to an exact str, because a subclass may override comparison and hashing.
     return PyUnicode_FromObject(text)
 
 
@@ -56,26 +56,26 @@ cdef double checked_weight(object weight) except -1.0:
         raise TypeError(f"a weight must be a number, not {type(weight).__name__}")
     # The comparison fails for NaN too, and is exact for ints of any size.
     if not 0 < weight <= WEIGHT_MAX:
-        raise InvalidArgument(f"a weight must be above 0 and at most {WEIGHT_MAX:g}, not {shown(weight)}")
+        raise InvalidArgument(f"a weight must be above 0 and at most {WEIGHT_MAX:g}, not {short_repr(weight)}")
     return weight
 
 
-cdef uint64_t checked_unsigned(object value, str name, object least, object most) except? 0xffffffffffffffff:
+cdef uint64_t checked_unsigned(object value, str name, object minimum, object maximum) except? 0xffffffffffffffff:
     if not isinstance(value, int):
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
-    if not least <= value <= most:
-        raise InvalidArgument(f"{name} must be from {least} to {most}, not {shown(value)}")
+    if not minimum <= value <= maximum:
+        raise InvalidArgument(f"{name} must be from {minimum} to {maximum}, not {short_repr(value)}")
     return value
 
 
 @final
 @total_ordering
 cdef class Member:
-    """A node of a ring or another placement. An immutable value: compares, sorts (by name first) and hashes by content.
+    """A node of a ring or another placement. Members are immutable and hashable, and sort by name first.
 
-    ``name`` is a str of 1 to 255 bytes in UTF-8; ``weight`` a number above 0 and at most 1,000,000, relative to the others;
-    ``zone`` a name like the first (a rack, a data centre), or None. Raises TypeError for other types and
-    :class:`quorate.errors.InvalidArgument` for values outside of that.
+    ``name`` is a str of 1 to 255 bytes in UTF-8. ``weight`` is relative to the other nodes: above 0 and at most 1,000,000.
+    ``zone`` names a rack or a data center, with the same limits as ``name``, or is None. Raises TypeError for other types
+    and :class:`quorate.errors.InvalidArgument` for other values.
 
     >>> Member("cache-1", weight=2, zone="east")
     Member('cache-1', weight=2.0, zone='east')
@@ -102,21 +102,21 @@ cdef class Member:
     def __eq__(self, other):
         if not isinstance(other, Member):
             return NotImplemented
-        cdef Member it = other
-        return self.name == it.name and self.weight == it.weight and self.zone == it.zone
+        cdef Member member = other
+        return self.name == member.name and self.weight == member.weight and self.zone == member.zone
 
     def __lt__(self, other):
         if not isinstance(other, Member):
             return NotImplemented
-        cdef Member it = other
-        return (self.name, self.weight, self.zone or "") < (it.name, it.weight, it.zone or "")
+        cdef Member member = other
+        return (self.name, self.weight, self.zone or "") < (member.name, member.weight, member.zone or "")
 
     def __reduce__(self):
         return Member, (self.name, self.weight, self.zone)
 
 
 cdef dict members_of(object nodes):
-    """name → Member, or None for one of weight 1 without a zone; each checked and named once."""
+    """Validate the nodes, and map each name to its Member, or to None for a node of weight 1 without a zone."""
     cdef dict members = {}
     cdef str name
     if isinstance(nodes, (str, bytes, bytearray, memoryview)):
@@ -125,7 +125,7 @@ cdef dict members_of(object nodes):
         for key, weight in nodes.items():
             name = checked_name(key)
             if name in members:
-                raise InvalidArgument(f"node {shown(name)} is named twice; names must be distinct")
+                raise InvalidArgument(f"node {short_repr(name)} is named twice; names must be distinct")
             members[name] = Member(name, weight)
         return members
     for node in nodes:
@@ -136,6 +136,6 @@ cdef dict members_of(object nodes):
         else:
             raise TypeError(f"a node must be a str or a Member, not {type(node).__name__}")
         if name in members:
-            raise InvalidArgument(f"node {shown(name)} is named twice; names must be distinct")
+            raise InvalidArgument(f"node {short_repr(name)} is named twice; names must be distinct")
         members[name] = node
     return members

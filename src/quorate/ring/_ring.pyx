@@ -3,8 +3,8 @@
 # distutils: sources = csrc/ketama.c csrc/md5.c csrc/placement.c csrc/points.c csrc/xxh3.c
 """The ring and the other placements, compiled as one module. Its parts are included in reading order.
 
-Hashes (_hash.pyx) and members (_member.pyx) are modules of their own, because the byte forms in form.py and placement_form.py
-use them too. Knows nothing of consensus, storage or sockets.
+Hashes (_hash.pyx) and members (_member.pyx) are separate modules, because form.py and placement_form.py use them too.
+Nothing here may depend on consensus, storage or sockets.
 """
 
 import array
@@ -42,7 +42,7 @@ from quorate.ring._hash cimport (
     xxh3_64,
     xxh3_64_of_number,
 )
-from quorate.ring._member cimport Member, checked_unsigned, checked_weight, members_of, shown
+from quorate.ring._member cimport Member, checked_unsigned, checked_weight, members_of, short_repr
 
 from collections.abc import Mapping
 from math import gcd
@@ -58,11 +58,11 @@ from quorate.ring import form, placement_form as _form, slot_plan as _slot_plan
 from quorate.ring._hash import hash64 as _hash64
 from quorate.ring.values import Move, Range
 
-include "arcs.pxi"    # who owns which part of the circle
+include "arcs.pxi"    # ranges, shares and the differences between rings
 include "batch.pxi"   # lookups of whole buffers
 include "prefer.pxi"  # long preference lists
 include "ring.pxi"    # the consistent-hash ring
-include "placed.pxi"  # what the other placements share
+include "placed.pxi"  # the base class of the other placements
 include "placements.pxi"  # Jump, JumpBack, Rendezvous, Maglev
 include "slots.pxi"   # SlotMap
 include "ketama.pxi"  # Ketama

@@ -1,20 +1,20 @@
-"""Lookups of whole buffers without a Python object a key: which buffers are taken, and the loop over them."""
+"""Lookups of a whole buffer of keys, without creating a Python object for each key."""
 
-# Byte orders of a format that are those of this machine.
+# The prefixes of a struct format that mean the byte order of this machine.
 cdef str NATIVE = "@=>!" if sys.byteorder == "big" else "@=<"
 
 
-cdef int get_buffer(object it, Py_buffer *view, int flags, str what) except -1:
+cdef int get_buffer(object source, Py_buffer *view, int flags, str argument) except -1:
     try:
-        PyObject_GetBuffer(it, view, flags)
+        PyObject_GetBuffer(source, view, flags)
     except (BufferError, ValueError) as error:  # numpy raises ValueError
         kind = "writable C-contiguous" if flags & PyBUF_WRITABLE else "C-contiguous"
-        raise InvalidArgument(f"{what} must be a {kind} buffer: {error}") from None
+        raise InvalidArgument(f"{argument} must be a {kind} buffer: {error}") from None
     return 0
 
 
 cdef Py_ssize_t width_of(Py_buffer *view, bint hashed) except -1:
-    """Bytes a key of byte strings, or 0 for integers."""
+    """Return the number of bytes in each key, or 0 if the keys are integers."""
     cdef str kind = "B" if view.format == NULL else view.format.decode()
     cdef str code = kind.lstrip(NATIVE)
     cdef Py_ssize_t width = 0
@@ -36,13 +36,12 @@ cdef int check_out(Py_buffer *view, Py_ssize_t count) except -1:
     if view.itemsize != 4 or kind.lstrip(NATIVE) not in ("i", "l"):
         raise TypeError(f"out must have items of 32-bit int, not of format {kind!r}")
     if view.len != 4 * count:
-        raise InvalidArgument(f"out must have {count} items, one a key, not {view.len // 4}")
+        raise InvalidArgument(f"out must have {count} items, one for each key, not {view.len // 4}")
     return 0
 
 
-cdef object index_buffer(const c_points *it, const uint16_t *ranks, object keys, object out, uint64_t seed, bint hashed):
-    """Owners of all keys into `out`, which is made if None; what Ring.index_many says. `ranks` is NULL if they are the
-    numbers."""
+cdef object index_buffer(const c_points *ring, const uint16_t *ranks, object keys, object out, uint64_t seed, bint hashed):
+    """Implement Ring.index_many. `ranks` is NULL if the number of each owner is its rank."""
     cdef Py_buffer source, target
     cdef Py_ssize_t width, count
     get_buffer(keys, &source, PyBUF_FORMAT | PyBUF_C_CONTIGUOUS, "keys")
@@ -54,9 +53,9 @@ cdef object index_buffer(const c_points *it, const uint16_t *ranks, object keys,
         get_buffer(out, &target, PyBUF_FORMAT | PyBUF_C_CONTIGUOUS | PyBUF_WRITABLE, "out")
         try:
             check_out(&target, count)
-            # The caller of this holds the ring, and the two views hold the memory.
+            # The caller keeps the ring alive, and the two views keep the buffers alive.
             with nogil:
-                index_all(it, ranks, <const uint8_t *>source.buf, width, count, seed, hashed, <int32_t *>target.buf)
+                index_all(ring, ranks, <const uint8_t *>source.buf, width, count, seed, hashed, <int32_t *>target.buf)
         finally:
             PyBuffer_Release(&target)
     finally:
@@ -64,7 +63,7 @@ cdef object index_buffer(const c_points *it, const uint16_t *ranks, object keys,
     return out
 
 
-cdef void index_all(const c_points *it, const uint16_t *ranks, const uint8_t *at, Py_ssize_t width, Py_ssize_t count,
+cdef void index_all(const c_points *ring, const uint16_t *ranks, const uint8_t *data, Py_ssize_t width, Py_ssize_t count,
                     uint64_t seed, bint hashed, int32_t *out) noexcept nogil:
     cdef uint64_t hashes[POINTS_BATCH]
     cdef Py_ssize_t i, size, done = 0
@@ -72,13 +71,13 @@ cdef void index_all(const c_points *it, const uint16_t *ranks, const uint8_t *at
         size = min(count - done, <Py_ssize_t>POINTS_BATCH)
         if width:
             for i in range(size):
-                hashes[i] = xxh3_64(at + width * (done + i), <size_t>width, seed)
+                hashes[i] = xxh3_64(data + width * (done + i), <size_t>width, seed)
         else:
-            memcpy(hashes, at + 8 * done, size * 8)
+            memcpy(hashes, data + 8 * done, size * 8)
             if not hashed:
                 for i in range(size):
                     hashes[i] = xxh3_64_of_number(hashes[i], seed)
-        points_find_many(it, hashes, out + done, <size_t>size)
+        points_find_many(ring, hashes, out + done, <size_t>size)
         if ranks != NULL:
             for i in range(done, done + size):
                 out[i] = ranks[out[i]]

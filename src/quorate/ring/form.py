@@ -1,4 +1,4 @@
-"""The canonical byte form of a ring: equal rings of one epoch have equal bytes. Knows the layout, not the hashing.
+"""The canonical byte form of a ring: equal rings with the same epoch have equal bytes.
 
 All numbers are little-endian::
 
@@ -8,7 +8,7 @@ All numbers are little-endian::
                             4  number of nodes          1  length of the zone (0: none), the zone in UTF-8
     at the end: 4  CRC32C of all bytes before
 
-The bytes may come from outside, so that every length is checked against what is there before anything is made of it.
+The bytes are untrusted, so every length is checked before it is used.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAGIC = b"QRNG"
 VERSION = 1
 HEAD = struct.Struct("<4sHHIQQI")
 WEIGHT = struct.Struct("<d")
-CHECK = struct.Struct("<I")
+CHECKSUM = struct.Struct("<I")
 
 Node = tuple[str, float, "str | None"]
 
@@ -42,67 +42,69 @@ def content(vnodes: int, seed: int, epoch: int, nodes: Iterable[Node], count: in
 
 
 def encode(vnodes: int, seed: int, epoch: int, nodes: Iterable[Node], count: int) -> bytes:
-    """The byte form; ``nodes`` are in ascending order of their names."""
+    """Return the byte form. ``nodes`` must be sorted by name."""
     form = content(vnodes, seed, epoch, nodes, count)
-    return form + CHECK.pack(crc32c(form))
+    return form + CHECKSUM.pack(crc32c(form))
 
 
 def fingerprint(vnodes: int, seed: int, nodes: Iterable[Node], count: int) -> int:
-    """64 bits of the content: the hash of the byte form with an epoch of 0 and without its check."""
+    """Return the 64-bit hash of the byte form, with an epoch of 0 and without the checksum."""
     return hash64(content(vnodes, seed, 0, nodes, count))
 
 
-def wrong(what: str) -> InvalidArgument:
-    return InvalidArgument(f"not the byte form of a ring: {what}")
+def invalid_form(reason: str) -> InvalidArgument:
+    return InvalidArgument(f"not the byte form of a ring: {reason}")
 
 
 def decode(form: bytes) -> tuple[int, int, int, list[Node]]:
-    """Vnodes, seed, epoch and nodes of a byte form; InvalidArgument says what is wrong with it."""
-    if len(form) < HEAD.size + CHECK.size:
-        raise wrong(f"{len(form)} bytes are fewer than the {HEAD.size + CHECK.size} of an empty ring")
+    """Return the vnodes, seed, epoch and nodes of a byte form. Raises InvalidArgument if it is not valid."""
+    if len(form) < HEAD.size + CHECKSUM.size:
+        raise invalid_form(f"{len(form)} bytes are fewer than the {HEAD.size + CHECKSUM.size} of an empty ring")
     magic, version, flags, vnodes, seed, epoch, count = HEAD.unpack_from(form)
     if magic != MAGIC:
-        raise wrong(f"it begins with {magic!r} and not with {MAGIC!r}")
+        raise invalid_form(f"it begins with {magic!r} and not with {MAGIC!r}")
     if version != VERSION:
-        # Asked before the check, because another version may be checked in another way.
-        raise wrong(f"it has version {version}, and this release reads version {VERSION}; upgrade the reader first")
-    (check,) = CHECK.unpack_from(form, len(form) - CHECK.size)
-    if check != crc32c(form[: -CHECK.size]):
-        raise wrong("its CRC32C does not agree: bytes were altered or lost")
+        # The version comes before the checksum, because another version may use another checksum.
+        raise invalid_form(
+            f"it has version {version}, and this release reads version {VERSION}; upgrade the reader first"
+        )
+    (checksum,) = CHECKSUM.unpack_from(form, len(form) - CHECKSUM.size)
+    if checksum != crc32c(form[: -CHECKSUM.size]):
+        raise invalid_form("its CRC32C does not agree: bytes were altered or lost")
     if flags:
-        raise wrong(f"its flags are {flags:#x}, and version {VERSION} has none")
+        raise invalid_form(f"its flags are {flags:#x}, and version {VERSION} has none")
     if not 1 <= vnodes <= RING_VNODES_MAX:
-        raise wrong(f"vnodes must be from 1 to {RING_VNODES_MAX}, not {vnodes}")
+        raise invalid_form(f"vnodes must be from 1 to {RING_VNODES_MAX}, not {vnodes}")
     if count > RING_NODES_MAX:
-        raise wrong(f"a ring has at most {RING_NODES_MAX} nodes, not {count}")
+        raise invalid_form(f"a ring has at most {RING_NODES_MAX} nodes, not {count}")
     return vnodes, seed, epoch, decode_nodes(form, count)
 
 
 def decode_nodes(form: bytes, count: int) -> list[Node]:
     nodes: list[Node] = []
-    at, end = HEAD.size, len(form) - CHECK.size
-    before = b""
+    offset, end = HEAD.size, len(form) - CHECKSUM.size
+    previous_name = b""
 
     def take(size: int) -> bytes:
-        nonlocal at
-        if end - at < size:
-            raise wrong(f"it ends inside node {len(nodes)} of {count}")
-        at += size
-        return form[at - size : at]
+        nonlocal offset
+        if end - offset < size:
+            raise invalid_form(f"it ends inside node {len(nodes)} of {count}")
+        offset += size
+        return form[offset - size : offset]
 
     for _ in range(count):
         name = take(take(1)[0])
         (weight,) = WEIGHT.unpack(take(WEIGHT.size))
         zone = take(take(1)[0])
-        if name <= before:
-            raise wrong("its nodes are not in ascending order of distinct, non-empty names")
+        if name <= previous_name:
+            raise invalid_form("its nodes are not in ascending order of distinct, non-empty names")
         if not (0 < weight <= RING_WEIGHT_MAX and math.isfinite(weight)):
-            raise wrong(f"a weight must be above 0 and at most {RING_WEIGHT_MAX:g}, not {weight}")
-        before = name
+            raise invalid_form(f"a weight must be above 0 and at most {RING_WEIGHT_MAX:g}, not {weight}")
+        previous_name = name
         try:
             nodes.append((name.decode(), weight, zone.decode() if zone else None))
         except UnicodeDecodeError:
-            raise wrong(f"a name or zone of node {len(nodes)} is not UTF-8") from None
-    if at != end:
-        raise wrong(f"{end - at} bytes follow its last node")
+            raise invalid_form(f"a name or zone of node {len(nodes)} is not UTF-8") from None
+    if offset != end:
+        raise invalid_form(f"{end - offset} bytes follow its last node")
     return nodes

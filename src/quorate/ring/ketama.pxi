@@ -1,6 +1,6 @@
-"""Ketama: consistent hashing exactly as libketama, libmemcached and uhashring place, for those who share servers with them.
+"""Ketama hashing with the same placements as libketama, libmemcached and uhashring, to share servers with their users.
 
-The continuum itself is csrc/ketama.c. Knows nothing of memcached beyond its default port.
+csrc/ketama.c implements the continuum.
 """
 
 cdef enum dialect_code:
@@ -10,21 +10,21 @@ cdef enum dialect_code:
 
 
 cdef enum:
-    TEXT_ROOM = 256 + KETAMA_SUFFIX_MAX
+    TEXT_BYTES_MAX = 256 + KETAMA_SUFFIX_MAX
 
 
-assert _NAME_MAX < 256, "a node name and its suffix fit TEXT_ROOM"
+assert _NAME_MAX < 256, "a node name and its suffix fit TEXT_BYTES_MAX"
 assert 160 * _NODES_MAX <= _POINTS_MAX, "every dialect makes at most 160 points for each node on average"
 
 cdef dict CODES = {"libketama": LIBKETAMA, "libmemcached": LIBMEMCACHED, "uhashring": UHASHRING}
 cdef dict DIALECTS = {code: dialect for dialect, code in CODES.items()}
 
 
-cdef uint32_t md5_other(object key) except? 0xffffffff:
-    """The MD5 word of a key that is no plain str or bytes."""
+cdef uint32_t md5_of_other_key(object key) except? 0xffffffff:
+    """Return the first MD5 word of a key that is neither an exact ASCII str nor exact bytes."""
     cdef uint32_t words[4]
     cdef bytes data
-    _hash64(key)  # it has the rules of what is a key, and their errors
+    _hash64(key)  # raises the usual errors for an invalid key
     data = str.encode(key) if isinstance(key, str) else memoryview(key).tobytes()
     md5_words(PyBytes_AS_STRING(data), <size_t>PyBytes_GET_SIZE(data), words)
     return words[0]
@@ -34,14 +34,17 @@ cdef uint32_t md5_other(object key) except? 0xffffffff:
 cdef class Ketama(Placed):
     """Ketama hashing with exactly the placements of another library.
 
-    ``dialect`` is ``"libketama"`` (a name is the text of the server's line, a weight its memory), ``"libmemcached"``
-    (pylibmc's ``ketama_weighted``; a name is ``host`` or ``host:port``, and the port 11211 counts as none) or
-    ``"uhashring"`` (``HashRing(hash_fn="ketama")``). ``nodes`` is an iterable of names or Members, or a mapping
-    name → weight; weights are whole numbers. The order of the nodes decides only who has a point that several hash to.
+    ``dialect`` is ``"libketama"`` (a name is the server's address as written in its file, and a weight is its memory),
+    ``"libmemcached"`` (pylibmc's ``ketama_weighted``; a name is ``host`` or ``host:port``, and the default port 11211 is
+    ignored) or ``"uhashring"`` (``HashRing(hash_fn="ketama")``). ``nodes`` is an iterable of names or Members, or a mapping
+    from name to weight. The order of the nodes matters only if two of them have the same point.
 
-    A ring places better: ketama shifts all nodes' numbers of points when one weight changes, and its points are fewer bits.
-    Keys are str (UTF-8) or bytes-like. Raises TypeError for nodes of other types, :class:`quorate.errors.InvalidArgument`
-    for an unknown dialect, duplicate or empty names, and weights that are not whole numbers from 1 to 1,000,000.
+    Prefer :class:`Ring` unless you need the compatibility: in Ketama, changing one weight changes the number of points of
+    every node, and points have only 32 bits.
+
+    Keys are str (UTF-8) or bytes-like. Raises TypeError for nodes of other types, and
+    :class:`quorate.errors.InvalidArgument` for an unknown dialect, duplicate or empty names, and weights that are not
+    integers from 1 to 1,000,000.
 
     Source: R. Jones, libketama, 2007; libmemcached 1.0 ``hosts.cc``; uhashring 2.5.
 
@@ -52,7 +55,7 @@ cdef class Ketama(Placed):
 
     cdef:
         ketama_point *_points  # _point_count of them, sorted; owned; NULL without nodes
-        uint32_t *_first  # bucket index, 2^_bits + 1 places; owned
+        uint32_t *_first  # bucket index, 2^_bits + 1 entries; owned
         size_t _point_count
         unsigned _bits
         int _dialect
@@ -60,11 +63,11 @@ cdef class Ketama(Placed):
     def __init__(self, nodes=(), *, dialect="libketama", epoch=0):
         if dialect not in CODES:
             raise InvalidArgument(f"dialect must be one of {', '.join(map(repr, CODES))}, not {dialect!r:.60}")
-        self.settle(nodes, 0, epoch, False)
+        self.set_members(nodes, 0, epoch, False)
         self._dialect = CODES[dialect]
         for member in self.members:
             if member.weight != int(member.weight):
-                self._count = 0  # without points there is nothing to look up in
+                self._count = 0  # so that no lookup reads the missing points
                 raise InvalidArgument(
                     f"a ketama weight must be a whole number from 1 on, and {member.name!r:.60} has {member.weight:g}"
                 )
@@ -81,9 +84,9 @@ cdef class Ketama(Placed):
     cdef int _build(self) except -1:
         cdef list weights = [int(member.weight) for member in self.members]
         cdef uint64_t total = sum(weights)
-        cdef size_t count = 0, at = 0
+        cdef size_t count = 0, index = 0
         cdef uint32_t digests, owner
-        cdef char text[TEXT_ROOM]
+        cdef char text[TEXT_BYTES_MAX]
         cdef bytes name
         cdef ketama_point *unsorted
         for weight in weights:
@@ -103,9 +106,9 @@ cdef class Ketama(Placed):
                     name = name.removesuffix(b":11211")
                 digests = self._digests(weights[owner], total)
                 memcpy(text, PyBytes_AS_STRING(name), <size_t>PyBytes_GET_SIZE(name))
-                ketama_points(text, <size_t>PyBytes_GET_SIZE(name), digests, KETAMA_POINTS_PER_DIGEST, owner, unsorted + at)
-                at += <size_t>KETAMA_POINTS_PER_DIGEST * digests
-            # A stable sort, so that of equal points the node that was given first comes first.
+                ketama_points(text, <size_t>PyBytes_GET_SIZE(name), digests, KETAMA_POINTS_PER_DIGEST, owner, unsorted + index)
+                index += <size_t>KETAMA_POINTS_PER_DIGEST * digests
+            # The sort is stable, so among equal points the node that was listed first wins.
             ketama_sort(unsorted, count, self._bits, self._points, self._first)
             if self._dialect == UHASHRING:
                 ketama_last_wins(self._points, count)
@@ -118,7 +121,7 @@ cdef class Ketama(Placed):
         PyMem_RawFree(self._points)
         PyMem_RawFree(self._first)
 
-    cdef uint64_t place_of(self, object key) except? 0xffffffffffffffff:
+    cdef uint64_t hash_of(self, object key) except? 0xffffffffffffffff:
         cdef uint32_t words[4]
         if PyUnicode_CheckExact(key) and PyUnicode_IS_COMPACT_ASCII(key):
             md5_words(PyUnicode_DATA(key), <size_t>PyUnicode_GET_LENGTH(key), words)
@@ -126,53 +129,53 @@ cdef class Ketama(Placed):
         if PyBytes_CheckExact(key):
             md5_words(PyBytes_AS_STRING(key), <size_t>PyBytes_GET_SIZE(key), words)
             return words[0]
-        return md5_other(key)
+        return md5_of_other_key(key)
 
-    cdef size_t _point_of(self, uint64_t place) noexcept nogil:
-        cdef size_t at
+    cdef size_t _point_of(self, uint64_t key_hash) noexcept nogil:
+        cdef size_t index
         if self._dialect == UHASHRING:
-            at = ketama_find_above(self._points, self._point_count, self._first, self._bits, <uint32_t>place)
+            index = ketama_find_above(self._points, self._point_count, self._first, self._bits, <uint32_t>key_hash)
         else:
-            at = ketama_find(self._points, self._point_count, self._first, self._bits, <uint32_t>place)
-        return at if at < self._point_count else 0
+            index = ketama_find(self._points, self._point_count, self._first, self._bits, <uint32_t>key_hash)
+        return index if index < self._point_count else 0
 
-    cdef uint32_t owner_of(self, uint64_t place) noexcept nogil:
-        return self._points[self._point_of(place)].owner
+    cdef uint32_t owner_of(self, uint64_t key_hash) noexcept nogil:
+        return self._points[self._point_of(key_hash)].owner
 
-    cdef int prefer(self, uint64_t place, uint32_t wanted, uint32_t *out) except -1 nogil:
-        """Owners on the way round the continuum from the key, each once; then those that weigh too little for a point."""
-        cdef size_t at = self._point_of(place), step
-        cdef uint32_t found = 0, owner
+    cdef int preference_list(self, uint64_t key_hash, uint32_t wanted, uint32_t *out) except -1 nogil:
+        """Write the distinct owners along the continuum, then the nodes whose weight is too small for a point."""
+        cdef size_t index = self._point_of(key_hash), step
+        cdef uint32_t found_count = 0, owner
         cdef uint8_t *seen = <uint8_t *>PyMem_RawCalloc(self._count, 1)
         if seen == NULL:
             raise MemoryError
         for step in range(self._point_count):
-            if found == wanted:
+            if found_count == wanted:
                 break
-            owner = self._points[at].owner
+            owner = self._points[index].owner
             if not seen[owner]:
                 seen[owner] = True
-                out[found] = owner
-                found += 1
-            at = at + 1 if at + 1 < self._point_count else 0
+                out[found_count] = owner
+                found_count += 1
+            index = index + 1 if index + 1 < self._point_count else 0
         for owner in range(self._count):
-            if found == wanted:
+            if found_count == wanted:
                 break
             if not seen[owner]:
-                out[found] = owner
-                found += 1
+                out[found_count] = owner
+                found_count += 1
         PyMem_RawFree(seen)
         return 0
 
     @property
     def dialect(self):
-        """The library whose placements this has."""
+        """The library whose placements are reproduced."""
         return DIALECTS[self._dialect]
 
     def point(self, key):
         """Return the 32-bit point that owns a key, or None if there is no node."""
-        cdef uint64_t place = self.place_of(key)
-        return self._points[self._point_of(place)].hash if self._point_count else None
+        cdef uint64_t key_hash = self.hash_of(key)
+        return self._points[self._point_of(key_hash)].hash if self._point_count else None
 
     def points(self):
         """Return all points in order, as a list of (32-bit number, owner)."""
@@ -188,9 +191,9 @@ cdef class Ketama(Placed):
     @classmethod
     def from_bytes(cls, form):
         """Return the placement from its bytes. Raises InvalidArgument if they are damaged, of another kind or newer."""
-        read = _form.decode(cls.__name__, form)
-        if read.parameter not in DIALECTS:
-            raise _form.wrong(cls.__name__, f"it has dialect {read.parameter}, which this release does not know")
-        made = cls(read.members, dialect=DIALECTS[read.parameter], epoch=read.epoch)
-        _form.check_same(cls.__name__, form, made)
-        return made
+        fields = _form.decode(cls.__name__, form)
+        if fields.parameter not in DIALECTS:
+            raise _form.invalid_form(cls.__name__, f"it has dialect {fields.parameter}, which this release does not know")
+        placement = cls(fields.members, dialect=DIALECTS[fields.parameter], epoch=fields.epoch)
+        _form.check_canonical(cls.__name__, form, placement)
+        return placement

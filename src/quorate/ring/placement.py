@@ -1,4 +1,4 @@
-"""What every placement algorithm can do, so that each can stand for another. Knows none of them."""
+"""The protocol that all placement algorithms implement, so that they are interchangeable."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from typing import Protocol, TypeAlias, runtime_checkable
 __all__ = ["Key", "Placement"]
 
 Key: TypeAlias = str | bytes | bytearray | memoryview
-"""A str (its UTF-8 form counts) or anything bytes-like; both have the same owner for the same bytes."""
+"""A str or a bytes-like object. A str has the same owner as its UTF-8 encoding."""
 
 
 @runtime_checkable
 class Placement(Protocol):
-    """Maps keys to nodes, which have names.
+    """Maps keys to named nodes.
 
-    The same for all: a key that is neither str nor bytes-like is a TypeError; looking up a key where no node is raises
-    :class:`quorate.errors.EmptyRing`; a number of nodes outside of what there is raises
-    :class:`quorate.errors.InvalidArgument`. A placement is an immutable value: what changes it returns a new one, and
-    any thread may read it at any time.
+    All placements raise TypeError for a key that is neither a str nor bytes-like, :class:`quorate.errors.EmptyRing` for
+    a lookup without nodes, and :class:`quorate.errors.InvalidArgument` if ``n`` is out of range. A placement is
+    immutable: each change returns a new one, and any thread may read it at any time.
 
     >>> from quorate.ring import Ring
     >>> isinstance(Ring(["a", "b"]), Placement)
@@ -26,23 +25,25 @@ class Placement(Protocol):
     """
 
     def __getitem__(self, key: Key, /) -> str:
-        """The node that owns the key."""
+        """Return the node that owns the key."""
 
     def node(self, key: Key, /) -> str:
-        """The same as ``self[key]``."""
+        """Return the node that owns the key, like ``self[key]``."""
 
     def nodes(self, key: Key, n: int, *, zones: bool = False) -> tuple[str, ...]:
-        """The first ``n`` distinct nodes for the key, in order of preference; the first is the owner. With ``zones``,
-        zones take turns."""
+        """Return the first ``n`` distinct nodes for the key, in order of preference. The first is the owner.
+
+        With ``zones``, the nodes are spread over as many zones as possible.
+        """
 
     def node_many(self, keys: Iterable[Key]) -> list[str]:
-        """The owner of each key, in order."""
+        """Return the owner of each key, in order."""
 
     def __len__(self) -> int:
-        """How many nodes there are."""
+        """Return the number of nodes."""
 
     def __iter__(self) -> Iterator[str]:
-        """The names of the nodes."""
+        """Iterate over the names of the nodes."""
 
     def __contains__(self, name: object, /) -> bool:
-        """Whether a node of this name takes part."""
+        """Return whether there is a node with this name."""

@@ -1,7 +1,7 @@
-"""The ring in plain Python: the executable specification of :class:`quorate.ring.Ring`, and a yardstick in benchmarks.
+"""The ring in plain Python: the executable specification of :class:`quorate.ring.Ring`, and a baseline in benchmarks.
 
-It says what the compiled ring must answer, in the fewest words, on the libraries ``xxhash`` and ``sortedcontainers``.
-It is never used in place of the compiled one, which is a hundred times faster.
+Tests compare the compiled ring with this one, which uses the libraries ``xxhash`` and ``sortedcontainers``. It never
+replaces the compiled ring, which is a hundred times faster.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from quorate.ring.values import Move, Range
 
 __all__ = ["ReferenceRing", "splitmix64"]
 
-WHOLE = 2**64
+HASH_SPACE = 2**64
 
 
 def splitmix64(start: int, number: int) -> int:
-    """Output ``number``, counted from 0, of SplitMix64 (Steele, Lea, Flood 2014) started at ``start``.
+    """Return output ``number`` (from 0) of SplitMix64 (Steele, Lea, Flood 2014) with the seed ``start``.
 
     >>> splitmix64(1234567, 0)
     6457827717110365317
     """
-    z = (start + (number + 1) * 0x9E3779B97F4A7C15) % WHOLE
-    z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9 % WHOLE
-    z = (z ^ (z >> 27)) * 0x94D049BB133111EB % WHOLE
+    z = (start + (number + 1) * 0x9E3779B97F4A7C15) % HASH_SPACE
+    z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9 % HASH_SPACE
+    z = (z ^ (z >> 27)) * 0x94D049BB133111EB % HASH_SPACE
     return z ^ (z >> 31)
 
 
@@ -77,8 +77,8 @@ class ReferenceRing:
         if not self.sorted_points:
             raise EmptyRing()
         # "" is less than every name, so this is the first point at or after the position.
-        place = self.sorted_points.bisect_left((position, ""))
-        owner: str = self.sorted_points[place % len(self.sorted_points)][1]
+        index = self.sorted_points.bisect_left((position, ""))
+        owner: str = self.sorted_points[index % len(self.sorted_points)][1]
         return owner
 
     def __getitem__(self, key: Key) -> str:
@@ -87,7 +87,7 @@ class ReferenceRing:
     node = __getitem__
 
     def walk(self, position: int) -> list[str]:
-        """The distinct nodes from a position on, once around."""
+        """Return the distinct nodes in the order of one lap that starts at a position."""
         start = self.sorted_points.bisect_left((position, ""))
         around = chain(self.sorted_points.islice(start), self.sorted_points.islice(0, start))
         return list(dict.fromkeys(name for _, name in around))
@@ -98,7 +98,7 @@ class ReferenceRing:
             raise InvalidArgument(f"n must be from 1 to {len(names)}, the number of nodes, not {n}")
         if zones:
             seen = [self.zones.get(name) for name in names]
-            rank = {name: seen[:place].count(seen[place]) for place, name in enumerate(names)}
+            rank = {name: seen[:index].count(seen[index]) for index, name in enumerate(names)}
             names.sort(key=rank.__getitem__)
         return tuple(names[:n])
 
@@ -118,29 +118,29 @@ class ReferenceRing:
         return list(self.sorted_points)
 
     def ranges(self) -> list[Range]:
-        found: list[Range] = []
-        ends = sorted({position + 1 for position, _ in self.sorted_points} | {WHOLE} if self.weights else ())
+        ranges: list[Range] = []
+        ends = sorted({position + 1 for position, _ in self.sorted_points} | {HASH_SPACE} if self.weights else ())
         for start, end in zip([0, *ends], ends, strict=False):
             owner = self.owner_at(start)
-            if found and found[-1].node == owner:
-                start = found.pop().start
-            found.append(Range(start, end, owner))
-        return found
+            if ranges and ranges[-1].node == owner:
+                start = ranges.pop().start
+            ranges.append(Range(start, end, owner))
+        return ranges
 
     def share(self) -> dict[str, float]:
         arcs = dict.fromkeys(self, 0)
         for start, end, owner in self.ranges():
             arcs[owner] += end - start
-        return {name: arc / WHOLE for name, arc in arcs.items()}
+        return {name: arc / HASH_SPACE for name, arc in arcs.items()}
 
     def diff(self, other: ReferenceRing) -> list[Move]:
-        found: list[Move] = []
+        moves: list[Move] = []
         ends = sorted({part.end for ring in (self, other) for part in ring.ranges()})
         for start, end in zip([0, *ends], ends, strict=False):
             source, target = (ring.owner_at(start) if len(ring) else None for ring in (self, other))
             if source == target:
                 continue
-            if found and found[-1][1:] == (start, source, target):
-                start = found.pop().start
-            found.append(Move(start, end, source, target))
-        return found
+            if moves and moves[-1][1:] == (start, source, target):
+                start = moves.pop().start
+            moves.append(Move(start, end, source, target))
+        return moves

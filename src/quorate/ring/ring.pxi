@@ -1,23 +1,23 @@
 """The consistent-hash ring: an immutable value that maps keys to nodes (Karger et al. 1997, "Consistent Hashing and Random
-Trees"). Knows nothing of sockets, of health or of who maintains the list of nodes.
+Trees").
 
-A node of weight w has max(1, ⌊vnodes·w + ½⌋) points on a circle of 2^64 hashes; point number v is XXH3-64 of its name under a
-seed that is output number v of SplitMix64 started at the ring's seed. A key belongs to the node of the first point at or after
-its own hash, XXH3-64 under the ring's seed, and past the last point to that of the first. Of equal points, the lesser name
-rules. quorate/ring/reference.py says the same in plain Python.
+A node of weight w has max(1, ⌊vnodes·w + ½⌋) points on a circle of 2^64 hashes. Point v is the XXH3-64 of the node's name,
+seeded with output v of a SplitMix64 that starts at the ring's seed. The hash of a key is its XXH3-64 with the ring's seed.
+The key belongs to the node of the first point at or after that hash, wrapping around at the end. If points are equal, the
+smaller name wins. reference.py implements the same rules in plain Python.
 """
 
 cdef extern from "Python.h":
-    const char *PyUnicode_AsUTF8AndSize(object it, Py_ssize_t *size) except NULL
-    str PyUnicode_FromObject(object it)
+    const char *PyUnicode_AsUTF8AndSize(object value, Py_ssize_t *size) except NULL
+    str PyUnicode_FromObject(object value)
 
 cdef extern from *:
     """
     #include "xxh3.h"
 
-    /* Hashes the items start + done … start + count - 1 of a list as long as they are plain ASCII strs or bytes, and asks
-     * memory for the ones that come after them. Returns how many of `count` are done. It runs no Python code, so that under
-     * a GIL no thread can change the list meanwhile and no reference is needed; without a GIL it does nothing. */
+    /* Hash the list items start + done … start + count - 1 until one is not an exact ASCII str or bytes, and prefetch the
+     * next batch. Returns how many of `count` are done. No Python code runs here, so with a GIL no other thread can change
+     * the list, and borrowed references are safe. Without a GIL, the function does nothing. */
     static inline Py_ssize_t hash_items(PyObject *list, Py_ssize_t start, Py_ssize_t done, Py_ssize_t count, uint64_t *hashes,
                                         uint64_t seed) {
     #ifndef Py_GIL_DISABLED
@@ -25,7 +25,7 @@ cdef extern from *:
         for (i = start + count; !done && i < start + 2 * count && i < length; i++) {
             const char *item = (const char *)PyList_GET_ITEM(list, i);
             __builtin_prefetch(item);
-            __builtin_prefetch(item + 63); /* where the text of a short str goes on */
+            __builtin_prefetch(item + 63); /* the text of a short str may reach into the next cache line */
         }
         for (; done < count && start + done < length; done++) {
             PyObject *item = PyList_GET_ITEM(list, start + done);
@@ -42,18 +42,18 @@ cdef extern from *:
         return done;
     }
     """
-    Py_ssize_t hash_items(list it, Py_ssize_t start, Py_ssize_t done, Py_ssize_t count, uint64_t *hashes,
+    Py_ssize_t hash_items(list keys, Py_ssize_t start, Py_ssize_t done, Py_ssize_t count, uint64_t *hashes,
                           uint64_t seed) noexcept
 
 cdef uint64_t POINTS_MAX = limits.RING_POINTS_MAX
 cdef Py_ssize_t NODES_MAX = limits.RING_NODES_MAX
 cdef enum:
-    FREE = 0xffff  # the rank of a number that no node has
-    NEAR = 16  # distinct nodes of a preference list are told apart by comparing up to here, and by a table beyond
+    FREE = 0xffff  # the rank of an unused owner number
+    SHORT_LIST_MAX = 16  # a preference list up to this length finds duplicates by comparison, a longer one by a table
 
 
 cdef int check_total(uint64_t points, object weights) except -1:
-    """Refuse a ring with too many points, and say how to get one that fits."""
+    """Raise LimitExceeded, with advice, if a ring would have too many points."""
     if points <= POINTS_MAX:
         return 0
     advice = "lower vnodes or weights"
@@ -65,7 +65,7 @@ cdef int check_total(uint64_t points, object weights) except -1:
 
 
 cdef uint32_t points_for(uint32_t vnodes, double weight) except 0:
-    """How many points a weight gives: halves round up, and every node has one."""
+    """Return the number of points for a weight. Halves round up, and every node has at least one."""
     cdef double exact = floor(vnodes * weight + 0.5)
     if exact > <double>POINTS_MAX:
         raise LimitExceeded(f"{vnodes} vnodes of weight {weight:g} are more than the {POINTS_MAX} points of a largest ring; "
@@ -78,15 +78,16 @@ cdef uint32_t points_for(uint32_t vnodes, double weight) except 0:
 cdef class Ring:
     """A consistent-hash ring: an immutable value that maps keys to nodes.
 
-    ``nodes`` is an iterable of names or of :class:`Member`, or a mapping name → weight. ``vnodes`` (1 to 65,536) is the
-    number of points of a node of weight 1: more are better balanced and cost memory, 10 bytes a point and 2 to 4 of index.
-    ``seed`` (64 bits) gives another arrangement. ``epoch`` counts changes; it is carried along and takes no part in equality.
+    ``nodes`` is an iterable of names or of :class:`Member`, or a mapping from name to weight. ``vnodes`` (1 to 65,536) is
+    the number of points of a node of weight 1. More points balance the load better, and each costs 10 bytes plus 2 to 4 for
+    the index. A different ``seed`` (64 bits) places all keys differently. ``epoch`` counts changes, and equality ignores
+    it.
 
-    A ring is the same for the same members, vnodes and seed, in every process, after any history. Changes return a new
-    ring; any thread may read a ring at any time without a lock.
+    Rings with the same members, vnodes and seed are identical in every process, whatever their history. Each change returns
+    a new ring, so any thread may read a ring without a lock.
 
-    Raises TypeError for nodes of other types, :class:`quorate.errors.InvalidArgument` for duplicate or empty names and
-    for numbers out of bounds, :class:`quorate.errors.LimitExceeded` above 65,535 nodes or 16,777,216 points.
+    Raises TypeError for nodes of other types, :class:`quorate.errors.InvalidArgument` for duplicate or empty names and for
+    numbers out of range, and :class:`quorate.errors.LimitExceeded` above 65,535 nodes or 16,777,216 points.
 
     Source: D. Karger et al., "Consistent Hashing and Random Trees", STOC 1997.
 
@@ -111,7 +112,7 @@ cdef class Ring:
         PyMem_RawFree(self._nodes)
         PyMem_RawFree(self._ranks)
 
-    # Making.
+    # Construction
 
     cdef int _allocate(self, Py_ssize_t nodes, Py_ssize_t owners) except -1:
         PyMem_RawFree(self._nodes)
@@ -123,7 +124,7 @@ cdef class Ring:
         return 0
 
     cdef int _set_members(self, dict members) except -1:
-        """Names, weights and zones from name → Member or None; no points yet."""
+        """Set the names, weights and zones from the result of members_of(). This builds no points."""
         cdef Py_ssize_t i, count = len(members)
         cdef Member member
         cdef list names = list(members)
@@ -152,7 +153,7 @@ cdef class Ring:
         return 0
 
     cdef int _build(self) except -1:
-        """All points from names and counts."""
+        """Build all points from the names and their point counts."""
         cdef Py_ssize_t i, nodes = PyTuple_GET_SIZE(self._names)
         cdef uint64_t total = 0
         cdef Py_ssize_t size = 0
@@ -181,21 +182,21 @@ cdef class Ring:
             raise MemoryError()
         return 0
 
-    cdef Ring _changed(self, tuple names, tuple zones, tuple owners, object epoch):
-        """A ring of this epoch, or of the next one, with these names, zones and owners, and no weights or points yet."""
-        cdef Ring it = Ring.__new__(Ring)
+    cdef Ring _successor(self, tuple names, tuple zones, tuple owners, object epoch):
+        """Return a ring without weights or points. Its epoch is `epoch`, or by default the next one."""
+        cdef Ring ring = Ring.__new__(Ring)
         if epoch is None and self._epoch == UINT64_MAX:
             raise InvalidArgument(f"the epoch {self._epoch} is the last one; make a new ring")
-        it._vnodes = self._vnodes
-        it._seed = self._seed
-        it._epoch = self._epoch + 1 if epoch is None else checked_unsigned(epoch, "epoch", 0, UINT64_MAX)
-        it._names = names
-        it._zones = zones
-        it._owners = owners
-        it._allocate(PyTuple_GET_SIZE(names), PyTuple_GET_SIZE(owners))
-        return it
+        ring._vnodes = self._vnodes
+        ring._seed = self._seed
+        ring._epoch = self._epoch + 1 if epoch is None else checked_unsigned(epoch, "epoch", 0, UINT64_MAX)
+        ring._names = names
+        ring._zones = zones
+        ring._owners = owners
+        ring._allocate(PyTuple_GET_SIZE(names), PyTuple_GET_SIZE(owners))
+        return ring
 
-    cdef int _follow(self, Ring base, Py_ssize_t number, uint32_t first, uint32_t last, bint drop) except -1:
+    cdef int _derive_points(self, Ring base, Py_ssize_t number, uint32_t first, uint32_t last, bint drop) except -1:
         """Take the points of `base`, and add or drop the points `first` to `last` - 1 of the owner with this number."""
         cdef uint32_t count = last - first
         cdef uint64_t total = base._points.count - count if drop else <uint64_t>base._points.count + count
@@ -215,8 +216,8 @@ cdef class Ring:
             raise MemoryError()
         return 0
 
-    cdef Py_ssize_t _number(self, Py_ssize_t rank) except -1:
-        """The number of the owner with this rank, or with FREE the first one that no node has."""
+    cdef Py_ssize_t _owner_number(self, Py_ssize_t rank) except -1:
+        """Return the number of the owner with this rank. For FREE, return the first unused number."""
         cdef Py_ssize_t number = 0
         while number < PyTuple_GET_SIZE(self._owners) and self._ranks[number] != rank:
             number += 1
@@ -225,7 +226,7 @@ cdef class Ring:
     def add(self, node, *, weight=None, zone=None, epoch=None):
         """Return a new ring with one more node: a name (with ``weight``, by default 1.0, and ``zone``), or a Member.
 
-        This and the other changes count the epoch on, or set it to ``epoch``.
+        Like every change, this increments the epoch, or sets it to ``epoch``.
 
         Raises InvalidArgument if the name is taken, and the errors of the constructor.
 
@@ -233,36 +234,36 @@ cdef class Ring:
         ('a', 'b')
         """
         cdef Member member
-        cdef Ring it
-        cdef Py_ssize_t i, place, number, nodes = PyTuple_GET_SIZE(self._names)
+        cdef Ring ring
+        cdef Py_ssize_t i, rank, number, nodes = PyTuple_GET_SIZE(self._names)
         if isinstance(node, Member):
             if weight is not None or zone is not None:
                 raise TypeError("a Member has its weight and zone; pass them only with a name")
             member = node
         else:
             member = Member(node, 1.0 if weight is None else weight, zone)
-        place = self._place(member.name)
-        if place < nodes and self._names[place] == member.name:
-            raise InvalidArgument(f"the ring has a node {shown(member.name)} already; names must be distinct")
+        rank = self._position(member.name)
+        if rank < nodes and self._names[rank] == member.name:
+            raise InvalidArgument(f"the ring has a node {short_repr(member.name)} already; names must be distinct")
         if nodes == NODES_MAX:
             raise LimitExceeded(f"a ring has at most {NODES_MAX} nodes")
         zones = self._zones
         if zones is not None or member.zone is not None:
             zones = zones or (None,) * nodes
-            zones = (*zones[:place], member.zone, *zones[place:])
-        number = self._number(FREE)
-        it = self._changed(self._names[:place] + (member.name,) + self._names[place:], zones,
+            zones = (*zones[:rank], member.zone, *zones[rank:])
+        number = self._owner_number(FREE)
+        ring = self._successor(self._names[:rank] + (member.name,) + self._names[rank:], zones,
                            self._owners[:number] + (member.name,) + self._owners[number + 1:], epoch)
-        memcpy(it._nodes, self._nodes, place * sizeof(node_state))
-        memcpy(it._nodes + place + 1, self._nodes + place, (nodes - place) * sizeof(node_state))
-        it._nodes[place].weight = member.weight
-        it._nodes[place].count = points_for(self._vnodes, member.weight)
-        it._number_zones()
+        memcpy(ring._nodes, self._nodes, rank * sizeof(node_state))
+        memcpy(ring._nodes + rank + 1, self._nodes + rank, (nodes - rank) * sizeof(node_state))
+        ring._nodes[rank].weight = member.weight
+        ring._nodes[rank].count = points_for(self._vnodes, member.weight)
+        ring._number_zones()
         for i in range(PyTuple_GET_SIZE(self._owners)):
-            it._ranks[i] = self._ranks[i] + (place <= self._ranks[i] < FREE)
-        it._ranks[number] = <uint16_t>place
-        it._follow(self, number, 0, it._nodes[place].count, False)
-        return it
+            ring._ranks[i] = self._ranks[i] + (rank <= self._ranks[i] < FREE)
+        ring._ranks[number] = <uint16_t>rank
+        ring._derive_points(self, number, 0, ring._nodes[rank].count, False)
+        return ring
 
     def remove(self, name, /, *, epoch=None):
         """Return a new ring without this node. Raises InvalidArgument if there is no such node.
@@ -270,22 +271,22 @@ cdef class Ring:
         >>> Ring(["a", "b"]).remove("a").names
         ('b',)
         """
-        cdef Py_ssize_t i, place = self._known(name), number = self._number(place), nodes = PyTuple_GET_SIZE(self._names)
-        cdef Ring it
+        cdef Py_ssize_t i, rank = self._rank_of(name), number = self._owner_number(rank), nodes = PyTuple_GET_SIZE(self._names)
+        cdef Ring ring
         zones = self._zones
         if zones is not None:
-            zones = zones[:place] + zones[place + 1:]
+            zones = zones[:rank] + zones[rank + 1:]
             zones = zones if any(zones) else None
-        it = self._changed(self._names[:place] + self._names[place + 1:], zones,
+        ring = self._successor(self._names[:rank] + self._names[rank + 1:], zones,
                            self._owners[:number] + (None,) + self._owners[number + 1:], epoch)
-        memcpy(it._nodes, self._nodes, place * sizeof(node_state))
-        memcpy(it._nodes + place, self._nodes + place + 1, (nodes - place - 1) * sizeof(node_state))
-        it._number_zones()
+        memcpy(ring._nodes, self._nodes, rank * sizeof(node_state))
+        memcpy(ring._nodes + rank, self._nodes + rank + 1, (nodes - rank - 1) * sizeof(node_state))
+        ring._number_zones()
         for i in range(PyTuple_GET_SIZE(self._owners)):
-            it._ranks[i] = self._ranks[i] - (place < self._ranks[i] < FREE)
-        it._ranks[number] = FREE
-        it._follow(self, number, 0, self._nodes[place].count, True)
-        return it
+            ring._ranks[i] = self._ranks[i] - (rank < self._ranks[i] < FREE)
+        ring._ranks[number] = FREE
+        ring._derive_points(self, number, 0, self._nodes[rank].count, True)
+        return ring
 
     def with_weight(self, name, weight, *, epoch=None):
         """Return a new ring in which this node has another weight. Raises InvalidArgument if there is no such node.
@@ -294,20 +295,20 @@ cdef class Ring:
         >>> [round(share, 2) for share in ring.share().values()]
         [0.25, 0.75]
         """
-        cdef Py_ssize_t place = self._known(name), nodes = PyTuple_GET_SIZE(self._names)
+        cdef Py_ssize_t rank = self._rank_of(name), nodes = PyTuple_GET_SIZE(self._names)
         cdef double checked = checked_weight(weight)
-        cdef uint32_t before = self._nodes[place].count, after = points_for(self._vnodes, checked)
-        cdef Ring it = self._changed(self._names, self._zones, self._owners, epoch)
-        memcpy(it._nodes, self._nodes, nodes * sizeof(node_state))
-        memcpy(it._ranks, self._ranks, PyTuple_GET_SIZE(self._owners) * sizeof(uint16_t))
-        it._zone_count = self._zone_count
-        it._nodes[place].weight = checked
-        it._nodes[place].count = after
-        # Points are numbered, so that another weight adds or takes away the last ones only.
-        it._follow(self, self._number(place), min(before, after), max(before, after), after < before)
-        return it
+        cdef uint32_t before = self._nodes[rank].count, after = points_for(self._vnodes, checked)
+        cdef Ring ring = self._successor(self._names, self._zones, self._owners, epoch)
+        memcpy(ring._nodes, self._nodes, nodes * sizeof(node_state))
+        memcpy(ring._ranks, self._ranks, PyTuple_GET_SIZE(self._owners) * sizeof(uint16_t))
+        ring._zone_count = self._zone_count
+        ring._nodes[rank].weight = checked
+        ring._nodes[rank].count = after
+        # Points are numbered, so a change of weight only adds or removes the last ones.
+        ring._derive_points(self, self._owner_number(rank), min(before, after), max(before, after), after < before)
+        return ring
 
-    # Looking up.
+    # Lookups
 
     def __getitem__(self, key):
         """Return the owner of a key. Raises EmptyRing if there is no node, and TypeError if the key is not text or bytes."""
@@ -340,10 +341,10 @@ cdef class Ring:
     def nodes(self, key, Py_ssize_t n, *, bint zones=False):
         """Return the first ``n`` distinct nodes for a key, in order of preference. The first is the owner.
 
-        With ``zones``, zones take turns: a node comes after all that have fewer nodes of their own zone before them on the
-        ring. So the first nodes are in as many zones as there are. Nodes without a zone count as one zone together.
+        With ``zones``, the list has one node of each zone first, then a second node of each zone, and so on. All nodes
+        without a zone count as one zone.
 
-        InvalidArgument unless ``n`` is from 1 to ``len(ring)``.
+        Raises InvalidArgument unless ``n`` is from 1 to ``len(ring)``.
 
         >>> from quorate.ring import Member
         >>> ring = Ring([Member("a1", zone="a"), Member("a2", zone="a"), Member("b1", zone="b")])
@@ -351,37 +352,37 @@ cdef class Ring:
         (('a1', 'a2'), ('a1', 'b1'))
         """
         cdef uint64_t h = hash_key(key, self._seed)
-        cdef Py_ssize_t found = 0, i, nodes = PyTuple_GET_SIZE(self._names)
-        cdef uint16_t near[NEAR]
+        cdef Py_ssize_t found_count = 0, i, nodes = PyTuple_GET_SIZE(self._names)
+        cdef uint16_t seen[SHORT_LIST_MAX]
         cdef uint16_t owner
-        cdef points_cursor at
+        cdef points_cursor cursor
         cdef PyObject *name
         cdef tuple result
         if n < 1 or n > nodes:
             if nodes == 0:
                 raise EmptyRing()
             raise InvalidArgument(f"n must be from 1 to {nodes}, the number of nodes, not {n}")
-        points_seek(&self._points, h, &at)
+        points_seek(&self._points, h, &cursor)
         if zones and self._zone_count > 1:
-            return spread(&at, n, self._owners, self._ranks, self._nodes, nodes, self._zone_count)
-        if n > NEAR:
-            return first_distinct(&at, n, self._owners)
+            return spread(&cursor, n, self._owners, self._ranks, self._nodes, nodes, self._zone_count)
+        if n > SHORT_LIST_MAX:
+            return first_distinct(&cursor, n, self._owners)
         result = PyTuple_New(n)
-        # Every node has a point, so that the walk ends within one turn.
+        # Every node has a point, so the loop ends within one lap.
         while True:
-            owner = points_at_owner(&at)
-            for i in range(found):
-                if near[i] == owner:
+            owner = points_at_owner(&cursor)
+            for i in range(found_count):
+                if seen[i] == owner:
                     break
             else:
-                near[found] = owner
+                seen[found_count] = owner
                 name = PyTuple_GET_ITEM(self._owners, owner)
                 Py_INCREF(<object>name)
-                PyTuple_SET_ITEM(result, found, <object>name)
-                found += 1
-                if found == n:
+                PyTuple_SET_ITEM(result, found_count, <object>name)
+                found_count += 1
+                if found_count == n:
                     return result
-            points_turn(&at)
+            points_turn(&cursor)
 
     def node_many(self, keys):
         """Return the owners of many keys as a list of names. Raises the errors of ``ring[key]``.
@@ -408,7 +409,7 @@ cdef class Ring:
                 i = hash_items(source, start, i, size, hashes, self._seed)
                 if i == size:
                     break
-                # Another thread, or a key's own buffer, may shorten the list meanwhile: an IndexError, and no harm.
+                # Another thread or a key's buffer method may shorten the list, which must raise IndexError.
                 with boundscheck(True):
                     key = source[start + i]
                 hashes[i] = hash_key(key, self._seed)
@@ -423,14 +424,16 @@ cdef class Ring:
     def index_many(self, keys, out=None, *, bint hashed=False):
         """Return the owners of a buffer of keys, as positions in ``ring.names`` in a buffer of 32-bit integers.
 
-        ``keys`` is a C-contiguous buffer of 64-bit integers, each of which is the key of its 8 bytes (little-endian, so as
-        ``ring[k.to_bytes(8, "little")]``), or with ``hashed`` is the result of :meth:`hash` already; or of byte strings of one
-        width (format ``"16s"`` as numpy's ``S16`` has it, or two-dimensional bytes), of which every byte counts.
-        ``out`` is a writable C-contiguous buffer of as many 32-bit ints; without it an ``array.array("i")`` is made.
-        Returns ``out``. Lets other threads run meanwhile.
+        ``keys`` is a C-contiguous buffer of 64-bit integers or of fixed-width byte strings. An integer ``k`` is looked up
+        like ``ring[k.to_bytes(8, "little")]``, or with ``hashed`` is taken as a result of :meth:`hash`. Byte strings have a
+        format such as ``"16s"`` (NumPy's ``S16``) or are the rows of a two-dimensional byte array. All their bytes count,
+        including padding.
 
-        TypeError for buffers of other items, InvalidArgument for buffers of other sizes or layouts, EmptyRing if there is
-        no node.
+        The result is written to ``out``, a writable C-contiguous buffer with one 32-bit integer for each key. By default it
+        is a new ``array.array("i")``. The lookups release the GIL.
+
+        Raises TypeError for other item types, InvalidArgument for other sizes or layouts, and EmptyRing if there is no
+        node.
 
         >>> from array import array
         >>> Ring(["a", "b"]).index_many(array("Q", [1, 2, 3]))
@@ -440,7 +443,7 @@ cdef class Ring:
             raise EmptyRing()
         return index_buffer(&self._points, NULL if self._owners is self._names else self._ranks, keys, out, self._seed, hashed)
 
-    # What it is.
+    # Inspection
 
     def __len__(self):
         return PyTuple_GET_SIZE(self._names)
@@ -449,14 +452,14 @@ cdef class Ring:
         return iter(self._names)
 
     def __contains__(self, name):
-        cdef Py_ssize_t place
+        cdef Py_ssize_t rank
         if not isinstance(name, str):
             return False
-        place = self._place(name)
-        return place < PyTuple_GET_SIZE(self._names) and self._names[place] == name
+        rank = self._position(name)
+        return rank < PyTuple_GET_SIZE(self._names) and self._names[rank] == name
 
-    cdef Py_ssize_t _place(self, object name) except -2:
-        """Where a name is, or would be put."""
+    cdef Py_ssize_t _position(self, object name) except -2:
+        """Return the index of a name in the sorted names, or the index at which it would be inserted."""
         cdef Py_ssize_t low = 0, high = PyTuple_GET_SIZE(self._names), middle
         while low < high:
             middle = (low + high) // 2
@@ -466,17 +469,17 @@ cdef class Ring:
                 high = middle
         return low
 
-    cdef Py_ssize_t _known(self, object name) except -1:
-        """Where the node of this name is."""
-        cdef Py_ssize_t place
+    cdef Py_ssize_t _rank_of(self, object name) except -1:
+        """Return the index of a name in the sorted names. Raises InvalidArgument if there is no such node."""
+        cdef Py_ssize_t rank
         if not isinstance(name, str):
             raise TypeError(f"a node name must be a str, not {type(name).__name__}")
-        # A subclass may compare as it likes; only its text is taken.
+        # Convert to an exact str, because a subclass may override comparison.
         name = PyUnicode_FromObject(name)
-        place = self._place(name)
-        if place == PyTuple_GET_SIZE(self._names) or self._names[place] != name:
-            raise InvalidArgument(f"the ring has no node {shown(name)}; its nodes are in ring.names")
-        return place
+        rank = self._position(name)
+        if rank == PyTuple_GET_SIZE(self._names) or self._names[rank] != name:
+            raise InvalidArgument(f"the ring has no node {short_repr(name)}; its nodes are in ring.names")
+        return rank
 
     @property
     def names(self):
@@ -490,8 +493,8 @@ cdef class Ring:
 
     def member(self, name, /):
         """Return a node with its weight and zone. Raises InvalidArgument if there is no such node."""
-        cdef Py_ssize_t place = self._known(name)
-        return Member(self._names[place], self._nodes[place].weight, None if self._zones is None else self._zones[place])
+        cdef Py_ssize_t rank = self._rank_of(name)
+        return Member(self._names[rank], self._nodes[rank].weight, None if self._zones is None else self._zones[rank])
 
     @property
     def vnodes(self):
@@ -547,21 +550,21 @@ cdef class Ring:
     def __eq__(self, other):
         if not isinstance(other, Ring):
             return NotImplemented
-        cdef Ring it = other
+        cdef Ring ring = other
         cdef Py_ssize_t i
-        if self is it:
+        if self is ring:
             return True
-        if self._vnodes != it._vnodes or self._seed != it._seed or self._names != it._names or self._zones != it._zones:
+        if self._vnodes != ring._vnodes or self._seed != ring._seed or self._names != ring._names or self._zones != ring._zones:
             return False
         for i in range(PyTuple_GET_SIZE(self._names)):
-            if self._nodes[i].weight != it._nodes[i].weight:
+            if self._nodes[i].weight != ring._nodes[i].weight:
                 return False
         return True
 
     def __repr__(self):
         cdef Py_ssize_t nodes = len(self)
-        shown_nodes = [name if weight == 1 else f"{name}:{weight:g}" for name, weight, zone in self._entries()[:6]]
-        text = ", ".join(shown_nodes) + (", …" if nodes > 6 else "")
+        labels = [name if weight == 1 else f"{name}:{weight:g}" for name, weight, zone in self._entries()[:6]]
+        text = ", ".join(labels) + (", …" if nodes > 6 else "")
         return (f"<Ring of {nodes} node{'' if nodes == 1 else 's'}{': ' if nodes else ''}{text}; {self._points.count} points, "
                 f"vnodes {self._vnodes}, seed {self._seed}, epoch {self._epoch}>")
 
@@ -580,7 +583,8 @@ cdef class Ring:
     def ranges(self):
         """Return the owner of every hash, as a list of :class:`Range` ``(start, end, node)`` from 0 to 2**64.
 
-        Ranges are half-open, and neighbours of one node are one range. The node whose arc passes 0 has the first and the last.
+        Ranges are half-open, and adjacent ranges of one node are merged. If the arc of a node crosses 0, that node has both
+        the first and the last range.
 
         >>> Ring(["a"]).ranges()
         [Range(start=0, end=18446744073709551616, node='a')]
@@ -596,10 +600,11 @@ cdef class Ring:
         return shares(&self._points, self._owners, self._names)
 
     def diff(self, other):
-        """Return what moves from this ring to another, as a list of :class:`Move` ``(start, end, source, target)``.
+        """Return the ranges whose owner differs in another ring, as a list of :class:`Move` ``(start, end, source,
+        target)``.
 
-        The ranges are exact, and everything outside of them stays. Raises InvalidArgument if the seeds differ, because
-        then every key has another hash.
+        The ranges are exact: all other keys keep their owner. Raises InvalidArgument if the seeds differ, because then
+        every key has a different hash.
 
         >>> ring = Ring(["a", "b"])
         >>> {(move.source, move.target) for move in ring.diff(ring.add("c"))} == {("a", "c"), ("b", "c")}
@@ -624,9 +629,9 @@ cdef uint64_t *sorted_points(str name, uint64_t seed, uint32_t first, uint32_t l
 
 
 def ring_from_bytes(bytes data):
-    """What a pickled ring calls."""
+    """Return the ring from its bytes. Pickles refer to this function by name."""
     vnodes, seed, epoch, nodes = form.decode(data)
-    cdef Ring it = Ring.__new__(Ring, vnodes=vnodes, seed=seed, epoch=epoch)
-    it._set_members({name: Member(name, weight, zone) for name, weight, zone in nodes})
-    it._build()
-    return it
+    cdef Ring ring = Ring.__new__(Ring, vnodes=vnodes, seed=seed, epoch=epoch)
+    ring._set_members({name: Member(name, weight, zone) for name, weight, zone in nodes})
+    ring._build()
+    return ring

@@ -1,27 +1,27 @@
-"""SlotMap: a fixed number of slots, each of which belongs to a node; keys belong to slots for ever.
+"""SlotMap: a fixed number of slots, each owned by a node. The slot of a key never changes.
 
-The planning is in slot_plan.py. Knows nothing of who carries out the moves.
+slot_plan.py plans the moves, and the caller carries them out.
 """
 
 cdef enum:
-    NOBODY = 0xffff
+    NO_OWNER = 0xffff
 
-assert _NODES_MAX <= NOBODY == _slot_plan.NOBODY, "the number of a node is never the one that stands for none"
+assert _NODES_MAX <= NO_OWNER == _slot_plan.NO_OWNER, "no node has the number that marks a slot without an owner"
 
 
 @cython.final
 cdef class SlotMap(Placed):
     """A fixed number of slots, each owned by a node, for state that is expensive to move.
 
-    A key belongs to slot ⌊(hash >> 32) · slots / 2^32⌋ for ever, hash being XXH3-64 under the map's seed. No node owns more
-    slots than its cap, ⌈slots · weight / all weights⌉. Maps for other members are planned against the map there is: then
-    exactly those slots move that have to, which are the slots of nodes that are gone and what a node owns above its cap.
-    So a map depends on its history, and it is the map that processes share, not the list of members. Planning is
-    deterministic: equal maps and equal members give equal plans everywhere.
+    A key always belongs to slot ⌊(hash >> 32) · slots / 2^32⌋, where hash is its XXH3-64 with the map's seed. No node owns
+    more slots than its cap, ⌈slots · weight / total weight⌉. A change of members starts from the current map and moves only
+    the slots that must move: those of removed nodes, and those above a node's cap. A map therefore depends on its history,
+    so processes must share the map and not only the list of members. Planning is deterministic: equal maps and equal
+    members give equal plans everywhere.
 
-    ``nodes`` is an iterable of names or Members or a mapping name → weight; ``slots`` from 1 to 1,048,576; ``seed`` (64 bits)
-    gives another arrangement; ``epoch`` counts the changes and takes no part in equality. Errors as for
-    :class:`quorate.ring.Ring`.
+    ``nodes`` is an iterable of names or Members, or a mapping from name to weight. ``slots`` is from 1 to 1,048,576. A
+    different ``seed`` (64 bits) places all keys differently. ``epoch`` counts changes, and equality ignores it. Raises the
+    same errors as :class:`quorate.ring.Ring`.
 
     Sources: partitions of equal size as in G. DeCandia et al., "Dynamo", SOSP 2007, §6.2, strategy 3; the bound on what a node
     holds as in V. Mirrokni, M. Thorup, M. Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2017.
@@ -37,20 +37,20 @@ cdef class SlotMap(Placed):
     """
 
     cdef:
-        uint16_t *_owners  # _slots of them, each the number of a node or NOBODY; owned
-        uint64_t *_seeds  # one a node; owned
-        double *_inverse_weights  # one a node; owned
+        uint16_t *_owners  # _slots of them, each the number of a node or NO_OWNER; owned
+        uint64_t *_seeds  # one for each node; owned
+        double *_inverse_weights  # one for each node; owned
         uint32_t _slots
-        bint _equal  # all weights are the same
+        bint _has_equal_weights
 
     def __init__(self, nodes=(), *, slots=16384, seed=0, epoch=0):
         cdef uint32_t count = <uint32_t>checked_unsigned(slots, "slots", 1, _SLOTS_MAX)
-        self.settle(nodes, seed, epoch, True)
+        self.set_members(nodes, seed, epoch, True)
         self._slots = count
-        self._assign(_slot_plan.planned([NOBODY] * slots, [member.weight for member in self.members]))
+        self._assign(_slot_plan.plan_owners([NO_OWNER] * slots, [member.weight for member in self.members]))
 
     cdef int _assign(self, list owners) except -1:
-        """Takes over the owners, each the number of a node or NOBODY."""
+        """Set the owner of each slot: the number of a node, or NO_OWNER."""
         cdef uint32_t i
         PyMem_RawFree(self._owners)
         PyMem_RawFree(self._seeds)
@@ -62,10 +62,11 @@ cdef class SlotMap(Placed):
             raise MemoryError
         for i in range(self._slots):
             self._owners[i] = owners[i]
+        self._has_equal_weights = True
         for i in range(self._count):
             self._seeds[i] = _hash64(self.names[i], self._seed)
             self._inverse_weights[i] = 1.0 / <double>self.members[i].weight
-            self._equal = (i == 0 or self._equal) and self._inverse_weights[i] == self._inverse_weights[0]
+            self._has_equal_weights = self._has_equal_weights and self._inverse_weights[i] == self._inverse_weights[0]
         return 0
 
     def __dealloc__(self):
@@ -73,13 +74,13 @@ cdef class SlotMap(Placed):
         PyMem_RawFree(self._seeds)
         PyMem_RawFree(self._inverse_weights)
 
-    cdef uint32_t owner_of(self, uint64_t place) noexcept nogil:
-        return self._owners[placement_reduce(place, self._slots)]
+    cdef uint32_t owner_of(self, uint64_t key_hash) noexcept nogil:
+        return self._owners[placement_reduce(key_hash, self._slots)]
 
-    cdef int prefer(self, uint64_t place, uint32_t wanted, uint32_t *out) except -1 nogil:
-        """The slot's owner, then the other nodes by rendezvous on the slot, which does not depend on the map's history."""
-        cdef uint32_t slot = placement_reduce(place, self._slots), i, found = 1
-        cdef uint32_t more = wanted + 1 if wanted < self._count else self._count
+    cdef int preference_list(self, uint64_t key_hash, uint32_t wanted, uint32_t *out) except -1 nogil:
+        """Write the owner of the slot, then the other nodes in a rendezvous order that does not depend on history."""
+        cdef uint32_t slot = placement_reduce(key_hash, self._slots), i, found_count = 1
+        cdef uint32_t candidates = wanted + 1 if wanted < self._count else self._count
         cdef size_t n = self._count
         cdef double *costs = <double *>PyMem_RawMalloc(n * (sizeof(double) + sizeof(uint64_t) + sizeof(uint32_t)))
         cdef uint64_t *draws = <uint64_t *>(costs + n)
@@ -87,14 +88,14 @@ cdef class SlotMap(Placed):
         if costs == NULL:
             raise MemoryError
         out[0] = self._owners[slot]
-        placement_order(slot, self._seeds, NULL if self._equal else self._inverse_weights, self._count, more, costs, draws,
-                     order)
-        for i in range(more):
-            if found == wanted:
+        placement_order(slot, self._seeds, NULL if self._has_equal_weights else self._inverse_weights, self._count,
+                        candidates, costs, draws, order)
+        for i in range(candidates):
+            if found_count == wanted:
                 break
             if order[i] != out[0]:
-                out[found] = order[i]
-                found += 1
+                out[found_count] = order[i]
+                found_count += 1
         PyMem_RawFree(costs)
         return 0
 
@@ -114,58 +115,58 @@ cdef class SlotMap(Placed):
     @classmethod
     def from_bytes(cls, form):
         """Return the map from its bytes. Raises InvalidArgument if they are damaged, of another kind or newer."""
-        cdef SlotMap made = SlotMap.__new__(SlotMap)
+        cdef SlotMap slot_map = SlotMap.__new__(SlotMap)
         cdef uint32_t i
         cdef bytes payload
         cdef list owners
-        read = _form.decode("SlotMap", form)
-        payload = read.payload
-        if not 1 <= read.parameter <= _SLOTS_MAX:
-            raise _form.wrong("SlotMap", f"slots must be from 1 to {_SLOTS_MAX}, not {read.parameter}")
-        if PyBytes_GET_SIZE(payload) != 2 * read.parameter:
-            raise _form.wrong("SlotMap", f"{len(payload)} bytes are not the owners of {read.parameter} slots")
-        made.settle(read.members, read.seed, read.epoch, True)
-        made._slots = read.parameter
-        owners = [load_le16(PyBytes_AS_STRING(payload) + 2 * i) for i in range(made._slots)]
-        held = [0] * made._count
+        fields = _form.decode("SlotMap", form)
+        payload = fields.payload
+        if not 1 <= fields.parameter <= _SLOTS_MAX:
+            raise _form.invalid_form("SlotMap", f"slots must be from 1 to {_SLOTS_MAX}, not {fields.parameter}")
+        if PyBytes_GET_SIZE(payload) != 2 * fields.parameter:
+            raise _form.invalid_form("SlotMap", f"{len(payload)} bytes are not the owners of {fields.parameter} slots")
+        slot_map.set_members(fields.members, fields.seed, fields.epoch, True)
+        slot_map._slots = fields.parameter
+        owners = [load_le16(PyBytes_AS_STRING(payload) + 2 * i) for i in range(slot_map._slots)]
+        held = [0] * slot_map._count
         for owner in owners:
-            if made._count == 0 and owner == NOBODY:
+            if slot_map._count == 0 and owner == NO_OWNER:
                 continue
-            if not owner < made._count:
-                raise _form.wrong("SlotMap", f"a slot belongs to node {owner}, and there are {made._count}")
+            if not owner < slot_map._count:
+                raise _form.invalid_form("SlotMap", f"a slot belongs to node {owner}, and there are {slot_map._count}")
             held[owner] += 1
-        for name, count, cap in zip(made.names, held, _slot_plan.caps(made._slots, [m.weight for m in made.members])):
+        for (name, cap), count in zip(slot_map.caps().items(), held):
             if count > cap:
-                raise _form.wrong("SlotMap", f"node {name!r:.60} owns {count} slots, above its cap of {cap}")
-        made._assign(owners)
-        _form.check_same("SlotMap", form, made)
-        return made
+                raise _form.invalid_form("SlotMap", f"node {name!r:.60} owns {count} slots, above its cap of {cap}")
+        slot_map._assign(owners)
+        _form.check_canonical("SlotMap", form, slot_map)
+        return slot_map
 
     # Planning
 
-    cdef Placed remade(self, list members):
-        return self._next(members)
+    cdef Placed with_members(self, list members):
+        return self._successor(members)
 
-    cdef SlotMap _next(self, object nodes):
+    cdef SlotMap _successor(self, object nodes):
         cdef SlotMap after = SlotMap.__new__(SlotMap)
         cdef uint32_t i
         if self._epoch == UINT64_MAX:
             raise InvalidArgument(f"the epoch {self._epoch} is the last one; make a new SlotMap")
-        after.settle(nodes, self._seed, self._epoch + 1, True)
+        after.set_members(nodes, self._seed, self._epoch + 1, True)
         after._slots = self._slots
-        numbers = [after._positions.get(name, NOBODY) for name in self.names]
-        owners = [NOBODY if self._owners[i] == NOBODY else numbers[self._owners[i]] for i in range(self._slots)]
-        after._assign(_slot_plan.planned(owners, [member.weight for member in after.members]))
+        numbers = [after._positions.get(name, NO_OWNER) for name in self.names]
+        owners = [NO_OWNER if self._owners[i] == NO_OWNER else numbers[self._owners[i]] for i in range(self._slots)]
+        after._assign(_slot_plan.plan_owners(owners, [member.weight for member in after.members]))
         return after
 
     def plan(self, nodes):
         """Plan the change to other members: return a :class:`Plan` with the new map and the slots that move.
 
-        ``nodes`` are all the members to be, with their weights, as for the constructor; a node of the same name keeps its
-        slots. The number of moves is the least that any map within the caps could have. Nodes that receive slots are filled
-        evenly, but a new node may stay below its share where the others are within their caps.
+        ``nodes`` are all members of the new map, in any form that the constructor accepts. A node that stays keeps its
+        slots up to its cap. No map that respects the caps needs fewer moves. The moved slots are distributed evenly, but a
+        new node may stay below its share if the others are within their caps.
         """
-        cdef SlotMap after = self._next(nodes)
+        cdef SlotMap after = self._successor(nodes)
         cdef uint32_t slot
         cdef list moves = []
         for slot in range(self._slots):
@@ -184,24 +185,24 @@ cdef class SlotMap(Placed):
         >>> SlotMap(["a", "b"], slots=4).with_owner(0, "b").ranges()
         [(0, 1, 'b'), (1, 2, 'a'), (2, 3, 'b'), (3, 4, 'a')]
         """
-        cdef uint32_t to = self.known(name), i
-        cdef uint32_t at = <uint32_t>checked_unsigned(slot, "slot", 0, <Py_ssize_t>self._slots - 1)
+        cdef uint32_t node = self.number_of(name), i
+        cdef uint32_t index = <uint32_t>checked_unsigned(slot, "slot", 0, <Py_ssize_t>self._slots - 1)
         cdef SlotMap after = SlotMap.__new__(SlotMap)
         cdef list owners = [self._owners[i] for i in range(self._slots)]
-        if owners[at] == to:
+        if owners[index] == node:
             return self
         if self._epoch == UINT64_MAX:
             raise InvalidArgument(f"the epoch {self._epoch} is the last one; make a new SlotMap")
-        if owners.count(to) >= self.caps()[name]:
-            i = max(i for i in range(self._slots) if self._owners[i] == to)
-            owners[i] = owners[at]
-        owners[at] = to
-        after.settle(self.members, self._seed, self._epoch + 1, True)
+        if owners.count(node) >= self.caps()[name]:
+            i = max(i for i in range(self._slots) if self._owners[i] == node)
+            owners[i] = owners[index]
+        owners[index] = node
+        after.set_members(self.members, self._seed, self._epoch + 1, True)
         after._slots = self._slots
         after._assign(owners)
         return after
 
-    # What it says
+    # Inspection
 
     @property
     def slots(self):
@@ -210,16 +211,16 @@ cdef class SlotMap(Placed):
 
     def slot(self, key, /):
         """Return the slot of a key. It depends only on the number of slots and the seed."""
-        return placement_reduce(self.place_of(key), self._slots)
+        return placement_reduce(self.hash_of(key), self._slots)
 
     def owner(self, slot, /):
         """Return the owner of a slot, or None if there is no node."""
         cdef uint64_t number = checked_unsigned(slot, "slot", 0, <Py_ssize_t>self._slots - 1)
-        return None if self._owners[number] == NOBODY else self.names[<Py_ssize_t>self._owners[number]]
+        return None if self._owners[number] == NO_OWNER else self.names[<Py_ssize_t>self._owners[number]]
 
     def slots_of(self, name, /):
         """Return the slots of a node in order. Raises InvalidArgument if there is no such node."""
-        cdef uint32_t node = self.known(name), i
+        cdef uint32_t node = self.number_of(name), i
         return [i for i in range(self._slots) if self._owners[i] == node]
 
     def counts(self):

@@ -1,4 +1,4 @@
-"""What a ring answers about itself, as plain tuples. Positions are ints in the hash space, from 0 to 2**64."""
+"""The ranges that a ring returns. Positions are integers in the hash space, from 0 to 2**64."""
 
 from __future__ import annotations
 
