@@ -1,6 +1,9 @@
-"""Every bound of Quorate in one place. Sizes are in bytes unless the name says another unit.
+"""The fixed limits on the arguments of rings, Raft, keys, values and recipes. Sizes are in bytes.
 
-The ones that compiled code needs too are stated again in ``csrc/base.h``; a test holds the two together.
+These are not all bounds of Quorate. The limits that an operator can change are settings of the store. The bounds of
+buffers, queues and :mod:`quorate.app` are defined in the modules that enforce them.
+
+``csrc/base.h`` repeats the limits that compiled code needs, and a test checks that both files agree.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ MESSAGE_ENTRIES_MAX: Final = 65_536
 MEMBERS_MAX: Final = 64
 """Most members of one group: voters of both halves of a joint configuration, and learners."""
 MEMBER_PLACE_MAX: Final = 512
-"""Most bytes that a configuration says of a member: its name and its address."""
+"""Longest name and address of a member in a configuration, together."""
 
 # Keys and values
 KEY_BYTES_MAX: Final = 4096
@@ -42,7 +45,7 @@ TRANSACTION_OPERATIONS_MAX: Final = 256
 
 # Recipes
 BARRIER_PARTIES_MAX: Final = 1000
-"""Most parties of a barrier: the entry that decides a round names them all."""
+"""Most parties of a barrier: the entry that completes a round lists them all."""
 ONCE_NAME_MAX: Final = 255
 """Longest name under which an item is put into a queue once, in bytes."""
 
