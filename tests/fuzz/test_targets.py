@@ -16,7 +16,8 @@ SEED = int(os.environ.get("QUORATE_FUZZ_SEED", "1"))
 
 @pytest.mark.parametrize("target", TARGETS, ids=lambda each: each.name)
 def test_target_handles_any_input(target: Target) -> None:
-    fuzz(target.run, target.seeds(), seed=SEED, runs=RUNS // target.cost)
+    runs = RUNS // target.cost
+    assert fuzz(target.run, target.seeds(), seed=SEED, runs=runs) == runs > 0
 
 
 def test_failure_names_the_seed_and_input_that_repeat_it() -> None:

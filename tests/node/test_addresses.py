@@ -43,8 +43,11 @@ def test_listening_does_not_replace_directories_pipes_and_links() -> None:
 def test_listening_replaces_the_socket_of_a_killed_node() -> None:
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind("node.sock")
-    with listen_on(parse_address("unix:node.sock")), socket.socket(socket.AF_UNIX) as client:
+    with listen_on(parse_address("unix:node.sock")) as listener, socket.socket(socket.AF_UNIX) as client:
         client.connect("node.sock")
+        client.sendall(b"hello")
+        with listener.accept()[0] as connection:
+            assert connection.recv(5) == b"hello"
 
 
 def test_port_used_by_another_process_is_refused() -> None:

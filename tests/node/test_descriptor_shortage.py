@@ -42,6 +42,9 @@ node.stop()
 
 def test_node_keeps_running_without_free_descriptors(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "data"], timeout=120, check=True)
+    with quorate.Node("a", data_dir=tmp_path / "data") as node, node.client() as client:
+        client.wait_ready(30)
+        assert [client.get(f"k{number}").value == b"x" * 900_000 for number in range(5)] == [True] * 5
 
 
 def test_client_connections_leave_descriptors_for_the_log(tmp_path: Path) -> None:

@@ -71,10 +71,10 @@ def test_client_finds_its_secret_in_the_url_and_in_the_environment(
     cluster: Cluster, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with quorate.connect(f"{url_of(cluster)}?secret={folder}/cluster.key") as client:
-        client.wait_ready()
+        client.put("secret from", b"the URL")
     monkeypatch.setenv("QUORATE_SECRET", f"{folder}/cluster.key")
     with quorate.connect(url_of(cluster)) as client:
-        client.wait_ready()
+        assert client.get("secret from").value == b"the URL"
 
 
 @pytest.mark.parametrize(
@@ -227,6 +227,7 @@ def test_secret_can_be_introduced_while_the_cluster_runs(folder: Path, tmp_path:
                 if insecure:
                     plain.put("a", node.name.encode())
         with quorate.connect(url_of(three), secret=folder / "cluster.key") as client:
+            assert client.get("a").value == node.name.encode()  # the last write without a secret
             client.put("a", b"1")
         plain.close()
 

@@ -5,7 +5,8 @@ Hypothesis creates messages and events of all kinds from the fields of the codec
 
 from __future__ import annotations
 
-import struct
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -246,17 +247,40 @@ def test_unknown_version_is_refused_with_a_clear_message() -> None:
     assert any("version" in text for text in seen), seen
 
 
+DECODE_WITH_LITTLE_MEMORY = """
+import resource, sys
+from quorate.errors import InvalidArgument
+from quorate.raft import decode
+
+with open("/proc/self/statm") as statm:
+    limit = int(statm.read().split()[0]) * resource.getpagesize() + (256 << 20)
+resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+for data in sys.argv[1:]:
+    try:
+        decode(bytes.fromhex(data))
+        print("decoded")
+    except InvalidArgument:
+        print("refused")
+"""
+
+
+def varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + varint(number >> 7)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and a limit on the address space")
 def test_huge_count_allocates_no_memory() -> None:
-    """A message of a hundred bytes with a count of four billion entries is refused before memory is allocated."""
-    raw = bytearray(encode(Message.make("AppendEntries", sender=1, receiver=2, term=2, entries=[Entry(1, 1, 0, b"x")])))
-    for at in range(len(raw) - 3):
-        for claim in (0xFFFFFFFF, 0x7FFFFFFF, 0x00FFFFFF):
-            changed = bytearray(raw)
-            struct.pack_into("<I", changed, at, claim)
-            try:
-                decode(bytes(changed))
-            except InvalidArgument:
-                pass
+    """A short message that claims billions of entries is refused before memory is reserved for them.
+
+    The decoder runs in a process with little address space, where a reservation would raise MemoryError.
+    """
+    entries = [Entry(1, 1, 0, b"x")] * 37
+    raw = encode(Message.make("AppendEntries", sender=1, receiver=2, term=2, entries=entries))
+    position = raw.index(len(entries))
+    forged = [raw[:position] + varint(count) + raw[position + 1 :] for count in (37, 1 << 26, 1 << 32, 1 << 62)]
+    arguments = [sys.executable, "-c", DECODE_WITH_LITTLE_MEMORY, *(data.hex() for data in forged)]
+    result = subprocess.run(arguments, capture_output=True, text=True, timeout=100, check=False)
+    assert result.stdout.split() == ["decoded", "refused", "refused", "refused"], result.stderr
 
 
 def test_codec_refuses_other_types() -> None:

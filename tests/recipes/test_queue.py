@@ -266,6 +266,7 @@ def test_get_reads_few_rows_when_all_items_are_in_progress(threads: quorate.Clie
     assert jobs.get(20).id == items[150].id
 
 
+@pytest.mark.native  # other services are not searched by counting
 def test_returned_item_is_found_during_a_count(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Items are returned and acknowledged between two counts, so that the numbers match although an item is free."""
     jobs = threads.queue("jobs")

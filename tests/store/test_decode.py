@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import struct
 from typing import Any
 
@@ -120,15 +119,19 @@ def test_cut_or_longer_answers_are_refused(log: Driver) -> None:
 @given(st.binary(max_size=200), st.integers(0, 5))
 def test_random_bytes_are_decoded_or_refused(data: bytes, skip: int) -> None:
     for decode in (
-        lambda: _store.decode_key(data, skip),
-        lambda: _store.decode_range(data, False, skip),
-        lambda: _store.decode_range(data, True, skip),
-        lambda: _store.decode_count(data),
-        lambda: _store.decode_session(data),
-        lambda: _store.decode_acquisition(data, 1, 2),
-        lambda: _store.decode_permit(data, b"name"),
-        lambda: _store.decode_parts(data, skip),
-        lambda: _store.decode_events(data, skip),
+        lambda data: _store.decode_key(data, skip),
+        lambda data: _store.decode_range(data, False, skip),
+        lambda data: _store.decode_range(data, True, skip),
+        lambda data: _store.decode_count(data),
+        lambda data: _store.decode_session(data),
+        lambda data: _store.decode_acquisition(data, 1, 2),
+        lambda data: _store.decode_permit(data, b"name"),
+        lambda data: _store.decode_parts(data, skip),
+        lambda data: _store.decode_events(data, skip),
     ):
-        with contextlib.suppress(InvalidArgument):
-            decode()
+        try:
+            decode(data)
+        except InvalidArgument:
+            continue
+        with pytest.raises(InvalidArgument):  # the decoder has used exactly the bytes that it was given
+            decode(data + b"\0")

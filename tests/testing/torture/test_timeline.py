@@ -31,4 +31,6 @@ def test_operations_faults_and_leaders_are_drawn() -> None:
 
 
 def test_a_run_without_operations_has_a_picture() -> None:
-    ET.fromstring(draw(HistoryBuilder("counters").record.events))
+    picture = ET.fromstring(draw(HistoryBuilder("counters").record.events))
+    assert picture.tag == f"{SPACE}svg"
+    assert "operations" in [text.text for text in picture.iter(f"{SPACE}text")]
