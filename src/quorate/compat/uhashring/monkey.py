@@ -1,4 +1,4 @@
-"""Lets python-memcached pick its servers by our ``HashRing``, as ``uhashring.monkey`` does by its own."""
+"""Makes python-memcached choose servers with this ``HashRing``, like ``uhashring.monkey``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["patch_memcache"]
 
 
 def patch_memcache() -> None:
-    """Patch ``memcache.Client``: its servers make a ring, and each key goes to the first live server from its place on.
+    """Patch ``memcache.Client``: each key goes to the first live server on a ring of the client's servers.
 
     Raises ``ImportError`` if python-memcached is not installed. Patching twice does nothing more.
     """

@@ -67,7 +67,7 @@ class HashRing:
     # Writers
 
     def _configured(self, nodes: Any) -> tuple[dict[Hashable, Configuration], bool]:
-        """The configurations after ``nodes`` is merged in, and whether that asks for a new ring."""
+        """Return the configurations with ``nodes`` merged in, and whether the ring must be rebuilt."""
         if isinstance(nodes, str):
             nodes = [nodes]
         elif not isinstance(nodes, (dict, list)):
@@ -127,7 +127,7 @@ class HashRing:
     # Readers
 
     def _owner(self, continuum: Continuum, nodename: Hashable) -> Configuration | None:
-        """The node's configuration; None if ``continuum`` is no longer the ring's, and one must look again."""
+        """Return the node's configuration, or None if ``continuum`` is outdated and the caller must retry."""
         try:
             return self.runtime._nodes[nodename]
         except KeyError:
@@ -176,7 +176,7 @@ class HashRing:
         return None if conf is None else conf["weight"]
 
     def get_node_pos(self, key: Any) -> int | None:
-        """The place, in the order of points, of the one that owns ``key``."""
+        """The index of the point that owns ``key``."""
         continuum = self.runtime._continuum
         return continuum.find(key) if len(continuum) else None
 
@@ -189,7 +189,7 @@ class HashRing:
         return continuum.hash_at(place), continuum.name_at(place)
 
     def _get(self, key: Any, what: str) -> Any:
-        """uhashring's generic getter, for those who call it."""
+        """uhashring's generic getter, which some programs call directly."""
         getters: dict[str, Callable[[Any], Any]] = {
             "dict": self.get,
             "hostname": self.get_node_hostname,
@@ -204,7 +204,7 @@ class HashRing:
         return None if getter is None else getter(key)
 
     def get_key(self, key: Any) -> Any:
-        """The place of ``key`` on the ring: the same as ``hashi``."""
+        """The position of ``key`` on the ring, like ``hashi``."""
         return self.hashi(key)
 
     def get_instances(self) -> list[Any]:
@@ -221,7 +221,7 @@ class HashRing:
         return [(key, ring[key]) for key in keys]
 
     def _names_from(self, continuum: Continuum, key: Any) -> Iterator[Hashable]:
-        """The owner of each point, once round the ring from ``key``."""
+        """The owner of each point, for one lap of the ring from ``key``."""
         count = len(continuum)
         start = continuum.find(key)
         for place in range(start, count):
@@ -230,7 +230,7 @@ class HashRing:
             yield continuum.name_at(place)
 
     def range(self, key: Any, size: int | None = None, unique: bool = True) -> Iterator[Configuration]:
-        """The configurations of the nodes on the way round the ring from ``key``.
+        """The configurations of the nodes along the ring from ``key``.
 
         At most ``size`` of them; each node once if ``unique``, else once for each point.
         The generator goes over the ring as it was when first asked; a node that has been removed meanwhile is left out.
@@ -253,7 +253,7 @@ class HashRing:
                 return
 
     def iterate_nodes(self, key: Any, distinct: bool = True) -> Iterator[Any]:
-        """The names of the nodes on the way round the ring from ``key``; a single None if the ring has no points."""
+        """The names of the nodes along the ring from ``key``; a single None if the ring has no points."""
         if not len(self.runtime._continuum):
             yield None
             return
@@ -269,7 +269,7 @@ class HashRing:
 
     @property
     def conf(self) -> dict[Hashable, Configuration]:
-        """All nodes and their configurations. Live: what is changed here in place is seen by lookups."""
+        """All nodes and their configurations. Lookups see changes that are made to them in place."""
         return self.runtime._nodes
 
     nodes = conf

@@ -1,4 +1,4 @@
-"""What lies behind a drop-in ring: its node configurations, and the continuum that readers see.
+"""The state of a drop-in ring: its node configurations, and the continuum that readers see.
 
 A change is worked out aside and put in place by one assignment, so that a reader in another thread sees the ring
 before or after it and never in between. Knows nothing of the parsing of configurations, which is ``ring.py``'s.
@@ -19,7 +19,7 @@ Configuration = dict[str, Any]
 
 
 class Continuum(Protocol):
-    """Points in order, and who owns each."""
+    """The sorted points and their owners."""
 
     def __len__(self) -> int: ...
     def find(self, key: Any) -> int: ...
@@ -86,11 +86,11 @@ class Runtime:
         self._listed: tuple[Continuum, list[Any], dict[Any, Hashable]] | None = None
 
     def hashi(self, key: Any) -> Any:
-        """The place of a key on the continuum."""
+        """The position of a key on the continuum."""
         raise NotImplementedError
 
     def _lists(self) -> tuple[Continuum, list[Any], dict[Any, Hashable]]:
-        """The continuum with its points as a list and as a dict, made when first asked for."""
+        """The continuum with its points as a list and as a dict, built on first use."""
         continuum, listed = self._continuum, self._listed
         if listed is None or listed[0] is not continuum:
             keys = continuum.hashes()
@@ -127,7 +127,7 @@ class KetamaRing(Runtime):
         self._continuum = NarrowContinuum([], 0)
 
     def hashi(self, key: Any, replica: int = 0) -> int:
-        """The 32-bit place of a key; ``replica`` picks another word of the digest.
+        """The 32-bit position of a key; ``replica`` picks another word of the digest.
 
         >>> KetamaRing().hashi("test")
         3446378249
@@ -171,7 +171,7 @@ class MetaRing(Runtime):
         self._continuum = OrderedContinuum(hash_fn) if hash_fn else WideContinuum()
 
     def hashi(self, key: Any) -> Any:
-        """The place of a key: its MD5 as an integer, or what the caller's function says.
+        """The position of a key: its MD5 as an integer, or the result of the caller's function.
 
         >>> MetaRing().hashi("test")
         12707736894140473154801792860916528374
