@@ -12,6 +12,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from api.faces import url_of
 from node.clusters import until
 from quorate import InvalidArgument, Rejected, SessionLost
 from quorate.recipes import work_queue
@@ -198,7 +199,7 @@ def test_few_waiting_consumers_try_to_take_an_item(
 
 
 def test_consumer_that_does_not_take_its_turn_is_skipped(threads: quorate.Client) -> None:
-    """A stopped consumer keeps its place in line, but others do not wait for it."""
+    """The places of stopped consumers are removed, so that the next item is not delayed."""
     jobs = threads.queue("jobs")
     session = threads.session(ttl=30)
     for number in range(2):
@@ -210,6 +211,7 @@ def test_consumer_that_does_not_take_its_turn_is_skipped(threads: quorate.Client
     jobs.put(b"1")
     consumer.join(60)
     assert results[0].value == b"1"
+    assert count_keys(threads, "jobs", "w") == 0
 
 
 @pytest.fixture
@@ -240,7 +242,7 @@ def test_get_reads_few_rows_with_many_items_in_progress(threads: quorate.Client,
         items.append(jobs.get())
         spent.append(sum(rows_read))
     assert [item.value for item in items if item] == [b"%d" % number for number in range(600)]
-    assert max(spent) <= work_queue.FIRST_PAGE_ROWS + work_queue.PAGE_ROWS
+    assert max(spent) <= 5 * work_queue.PAGE_ROWS  # the first page, and the second one
 
     # A returned item is found in its place, although earlier items were acknowledged.
     for item in items[:100]:
@@ -259,11 +261,12 @@ def test_get_reads_few_rows_when_all_items_are_in_progress(threads: quorate.Clie
     assert jobs.get(0) is None
     rows_read.clear()
     assert jobs.get(0) is None
-    assert sum(rows_read) <= work_queue.FIRST_PAGE_ROWS
+    assert sum(rows_read) <= work_queue.PAGE_ROWS + 2  # the first page, and the last item with its claim
     items[150].reject()
     assert jobs.get(20).id == items[150].id
 
 
+@pytest.mark.native  # other services are not searched by counting
 def test_returned_item_is_found_during_a_count(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Items are returned and acknowledged between two counts, so that the numbers match although an item is free."""
     jobs = threads.queue("jobs")
@@ -428,14 +431,14 @@ def test_item_wakes_only_a_few_waiting_consumers(threads: quorate.Client, monkey
     for consumer in consumers:
         consumer.start()
     assert until(lambda: count_keys(threads, "jobs", "w") == 40, 20)
-    looks: list[int] = []
-    free = work_queue.Consumer._free_items
+    looks: list[bool] = []
+    first_free = work_queue.Consumer._first_free
 
-    def counted(self: Any, want: int, local: bool) -> Any:
-        looks.append(want)
-        return free(self, want, local)
+    def counted(self: Any, local: bool) -> Any:
+        looks.append(local)
+        return first_free(self, local)
 
-    monkeypatch.setattr(work_queue.Consumer, "_free_items", counted)
+    monkeypatch.setattr(work_queue.Consumer, "_first_free", counted)
     jobs.put(b"1")
     assert until(lambda: count_keys(threads, "jobs", "w") == 39, 20)
     # The first consumers in line look for an item, those that move up, and a few that arrived at the same instant.
@@ -444,3 +447,29 @@ def test_item_wakes_only_a_few_waiting_consumers(threads: quorate.Client, monkey
     for consumer in consumers:
         consumer.join(60)
         assert not consumer.is_alive()
+
+
+@pytest.mark.native
+def test_burst_costs_the_node_few_requests_per_item(one_node: quorate.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(work_queue, "TURN_SECONDS", 600.0)  # so that a slow machine causes no further requests
+    monkeypatch.setattr(work_queue, "BEHIND_SECONDS", 600.0)
+    count = 200
+
+    async def body() -> int:
+        async with await quorate.aio.connect(url_of(one_node)) as whole:
+            jobs = whole.namespace("burst/").queue("jobs")
+
+            async def consume() -> bytes:
+                async with await jobs.get(600) as item:  # type: ignore[union-attr]
+                    return item.value
+
+            consumers = [asyncio.ensure_future(consume()) for _ in range(count)]
+            while (before := await whole.status())["queues"]["parked"] < count:
+                await asyncio.sleep(0.01)
+            values = [b"%03d" % number for number in range(count)]
+            await jobs.put_many(values, timeout=60)
+            assert sorted(await asyncio.gather(*consumers)) == values
+            requests: int = (await whole.status())["clients"]["asks"] - before["clients"]["asks"]
+            return requests
+
+    assert asyncio.run(body()) <= 15 * count
