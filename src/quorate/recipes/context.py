@@ -19,6 +19,7 @@ from quorate.client.callbacks import CallbackThread
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread, rest_if_over_in_loop
+from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 from quorate.recipes.release_queue import ReleaseQueue
 
