@@ -116,6 +116,8 @@ def test_arguments_and_keys_of_a_wrong_type_are_named(remote: bool) -> None:
             Victim.at(7)  # type: ignore[call-overload]
         with pytest.raises(InvalidArgument, match="too long"):
             Victim.at("x" * 2000)
+        with pytest.raises(InvalidArgument, match="not valid UTF-8"):
+            Victim.at("\udc80")
         with pytest.raises(AttributeError, match=r"Victim 'anna' has no method 'total'.*there are: add, double, flood"):
             _ = victim.total
         with pytest.raises(CallFailed, match=r"Victim 'anna': unencodable\(\) raised TypeError"):

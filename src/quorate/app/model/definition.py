@@ -124,7 +124,10 @@ class Definition:
     def encode_key(self, key: Any) -> bytes:
         """Return the bytes of a key. Raises InvalidArgument if the key does not have the declared type."""
         if self.key_type is str and type(key) is str:
-            data = key.encode()
+            try:
+                data = key.encode()
+            except UnicodeEncodeError as error:
+                raise InvalidArgument(f"{self.name}.at({key!r}): the key is not valid UTF-8 ({error.reason})") from None
         elif self.key_type is type(None):
             if key is not None:
                 raise InvalidArgument(f"{self.name} has one activation and no key: write {self.name}.at()")
