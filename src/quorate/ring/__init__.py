@@ -14,6 +14,7 @@ try:
         JumpBack,
         Ketama,
         Maglev,
+        Plan,
         Rendezvous,
         Ring,
         SlotMap,
@@ -31,8 +32,9 @@ except ModuleNotFoundError as error:
     ) from error
 
 from quorate._old_names import keep_old_names
+from quorate.ring import slot_plan
 from quorate.ring.placement import Key, Placement
-from quorate.ring.slot_plan import Plan, SlotMove
+from quorate.ring.slot_plan import SlotMove
 from quorate.ring.values import Move, Range
 
 __all__ = [
@@ -56,3 +58,4 @@ __all__ = [
 ]
 
 keep_old_names(__name__, _ring, "_ketama", "_placed", "_places", "_slots")
+vars(slot_plan)["Plan"] = Plan  # its old place, which pickles name

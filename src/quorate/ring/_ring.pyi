@@ -1,11 +1,12 @@
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias, TypeVar, final
 
 from typing_extensions import Self, disjoint_base
 
 from quorate.ring._member import Member
 from quorate.ring.placement import Key
-from quorate.ring.slot_plan import Plan
+from quorate.ring.slot_plan import SlotMove
 from quorate.ring.values import Move, Range
 
 @final
@@ -156,3 +157,9 @@ class Ketama(Placed):
     def points(self) -> list[tuple[int, str]]: ...
     @classmethod
     def from_bytes(cls, form: Key) -> Self: ...
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Plan:
+    before: SlotMap
+    after: SlotMap
+    moves: tuple[SlotMove, ...]

@@ -45,6 +45,7 @@ from quorate.ring._hash cimport (
 from quorate.ring._member cimport Member, checked_unsigned, checked_weight, members_of, short_repr
 
 from collections.abc import Mapping
+from dataclasses import dataclass as _dataclass
 from math import gcd
 from quorate import limits
 from quorate.errors import EmptyRing, InvalidArgument, LimitExceeded

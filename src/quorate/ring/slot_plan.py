@@ -15,12 +15,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from quorate.ring._ring import SlotMap
-
-__all__ = ["NO_OWNER", "Plan", "SlotMove", "caps", "plan_owners"]
+__all__ = ["NO_OWNER", "SlotMove", "caps", "plan_owners"]
 
 NO_OWNER = 0xFFFF
 """Marks a slot without an owner."""
@@ -33,19 +29,6 @@ class SlotMove:
     slot: int
     source: str | None
     target: str | None
-
-
-@dataclass(frozen=True, slots=True, repr=False)
-class Plan:
-    """The change from one slot map to the next. ``moves`` is sorted by slot."""
-
-    before: SlotMap
-    after: SlotMap
-    moves: tuple[SlotMove, ...]
-
-    def __repr__(self) -> str:
-        epochs = f"epoch {self.before.epoch} to {self.after.epoch}"
-        return f"<Plan {epochs}: {len(self.moves)} of {self.before.slots} slots move>"
 
 
 def integer_weights(weights: Sequence[float]) -> list[int]:

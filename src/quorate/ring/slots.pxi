@@ -174,7 +174,7 @@ cdef class SlotMap(Placed):
             target = after.owner(slot)
             if source != target:
                 moves.append(_slot_plan.SlotMove(slot, source, target))
-        return _slot_plan.Plan(self, after, tuple(moves))
+        return Plan(self, after, tuple(moves))
 
     def with_owner(self, slot, name, /):
         """Return the map of the next epoch, in which a node owns this slot.
@@ -245,3 +245,16 @@ cdef class SlotMap(Placed):
                 runs.append((start, i, self.owner(start)))
                 start = i
         return runs
+
+
+@_dataclass(frozen=True, slots=True, repr=False)
+class Plan:
+    """The change from one slot map to the next. ``moves`` is sorted by slot."""
+
+    before: SlotMap
+    after: SlotMap
+    moves: tuple[_slot_plan.SlotMove, ...]
+
+    def __repr__(self) -> str:
+        epochs = f"epoch {self.before.epoch} to {self.after.epoch}"
+        return f"<Plan {epochs}: {len(self.moves)} of {self.before.slots} slots move>"
