@@ -17,7 +17,7 @@ from quorate.store.views import EventKind
 __all__ = [
     "ClientUse",
     "Kind",
-    "Row",
+    "StoredKey",
     "WatchAnswer",
     "acquisition_query",
     "await_request",
@@ -154,7 +154,7 @@ def await_request(session: int, acquisition: int, *, min_revision: int = 0) -> b
 
 
 @dataclass(frozen=True)
-class Row:
+class StoredKey:
     """A key as it is, or as an event left it."""
 
     key: bytes
@@ -175,7 +175,7 @@ class Event:
     token: int
     kind: EventKind
     last_of_revision: bool
-    row: Row
+    row: StoredKey
 
 
 class ClientUse(NamedTuple):
@@ -223,12 +223,12 @@ class _Cursor:
             raise InvalidArgument(TRUNCATED)
         return self.data[self.at - length : self.at]
 
-    def row(self) -> Row:
+    def row(self) -> StoredKey:
         key, value = self.bytes("<H"), self.bytes("<I")
-        return Row(key, value, *self.take("<QQQQ"))
+        return StoredKey(key, value, *self.take("<QQQQ"))
 
 
-def decode_key(data: bytes) -> tuple[int, Row | None]:
+def decode_key(data: bytes) -> tuple[int, StoredKey | None]:
     """Return (revision, row or None)."""
     cursor = _Cursor(data)
     revision, exists = cursor.take("<QB")

@@ -31,7 +31,7 @@ from quorate.storage.directory import Identity
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["Manager", "Member", "Membership", "encode_endpoint", "first_members", "member_id"]
+__all__ = ["Manager", "MemberStatus", "Membership", "encode_endpoint", "first_members", "member_id"]
 
 REQUEST_MEMBERS: Final = 8
 REQUEST_CHANGE: Final = 9
@@ -129,7 +129,7 @@ def encode_change(*changes: tuple[int, int, str, str], force: bool = False) -> b
 
 
 @dataclass(frozen=True)
-class Member:
+class MemberStatus:
     """A member, as a node sees it.
 
     ``match``, ``lag`` (entries) and ``silent`` (seconds) are None unless the leader answered. ``connected``: whether
@@ -157,7 +157,7 @@ class Membership:
     leader: int | None
     last_index: int
     joint: bool
-    members: tuple[Member, ...]
+    members: tuple[MemberStatus, ...]
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:
@@ -194,7 +194,7 @@ class Membership:
                     f"{address} --promote"
                 )
             members.append(
-                Member(
+                MemberStatus(
                     id=id,
                     name=name or str(id),
                     address=address,
@@ -210,7 +210,7 @@ class Membership:
             )
         return cls(index, leader or None, last, bool(joint), tuple(members))
 
-    def find(self, member: int | str) -> Member | None:
+    def find(self, member: int | str) -> MemberStatus | None:
         """Return a member by id or name, or None."""
         for candidate in self.members:
             if member in (candidate.id, candidate.name):
@@ -237,7 +237,7 @@ class Manager:
 
     def add(
         self, name: str, address: str, *, id: int | None = None, promote: bool = True, timeout: float = 60.0
-    ) -> Member:
+    ) -> MemberStatus:
         """Add a member that starts without data: first as a learner, and as a voter when it has caught up.
 
         ``promote=False`` leaves it a learner. A replaced node needs another name, unless the old one is removed first.
@@ -263,7 +263,7 @@ class Manager:
             return self.promote(chosen, timeout=max(deadline - time.monotonic(), 0.0))
         return self._member(chosen, deadline)
 
-    def promote(self, member: int | str, *, timeout: float = 60.0) -> Member:
+    def promote(self, member: int | str, *, timeout: float = 60.0) -> MemberStatus:
         """Make a learner a voter when it has caught up. Does nothing if it is a voter."""
         deadline = time.monotonic() + timeout
         current = self._caught_up(member, deadline)
@@ -281,7 +281,7 @@ class Manager:
             encode_change((REMOVE, current.id, "", ""), force=force), lambda now: now.find(current.id) is None, deadline
         )
 
-    def demote(self, member: int | str, *, timeout: float = 10.0) -> Member:
+    def demote(self, member: int | str, *, timeout: float = 10.0) -> MemberStatus:
         """Make a voter a learner, which receives the log but has no vote."""
         deadline = time.monotonic() + timeout
         current = self._member(member, deadline)
@@ -293,7 +293,7 @@ class Manager:
 
     def replace(
         self, old: int | str, name: str, address: str, *, id: int | None = None, timeout: float = 60.0
-    ) -> Member:
+    ) -> MemberStatus:
         """Replace a member, running or not, by a new one in one step, so the number of votes never changes.
 
         The new member first catches up as a learner. It joins with an empty directory and a new name.
@@ -311,7 +311,7 @@ class Manager:
         )
         return self._member(added.id, deadline)
 
-    def change_address(self, member: int | str, address: str, *, timeout: float = 10.0) -> Member:
+    def change_address(self, member: int | str, address: str, *, timeout: float = 10.0) -> MemberStatus:
         """Change the address of a member. The member itself may be started there before or after."""
         deadline = time.monotonic() + timeout
         current = self._member(member, deadline)
@@ -324,7 +324,7 @@ class Manager:
             self._change(encode_change((MOVE, current.id, current.name, address)), moved, deadline)
         return self._member(current.id, deadline)
 
-    def transfer(self, to: int | str | None = None, *, timeout: float = 5.0) -> Member:
+    def transfer(self, to: int | str | None = None, *, timeout: float = 5.0) -> MemberStatus:
         """Transfer leadership to a member, or to the one with the longest log. Returns the new leader."""
         deadline = time.monotonic() + timeout
         before = self._members(deadline)
@@ -352,7 +352,7 @@ class Manager:
     def _members(self, deadline: float) -> Membership:
         return self.members(timeout=min(max(deadline - time.monotonic(), 0.1), ASK_SECONDS))
 
-    def _member(self, member: int | str, deadline: float) -> Member:
+    def _member(self, member: int | str, deadline: float) -> MemberStatus:
         current = self._members(deadline).find(member)
         if current is None:
             raise Rejected(f"no such member: {member!r}")
@@ -372,7 +372,7 @@ class Manager:
                     return
             time.sleep(POLL_SECONDS)
 
-    def _caught_up(self, member: int | str, deadline: float) -> Member:
+    def _caught_up(self, member: int | str, deadline: float) -> MemberStatus:
         """Wait until a learner has what the leader had a moment ago (dissertation §4.2.1: rounds)."""
         goal: int | None = None
         while True:

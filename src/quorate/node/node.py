@@ -26,7 +26,7 @@ from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, N
 from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
 from quorate.node.joining import learn
-from quorate.node.membership import REQUEST_TRANSFER, Manager, Member, Membership, encode_endpoint, member_id
+from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
 from quorate.storage.descriptors import above_standard, socket_above_standard
@@ -405,7 +405,7 @@ class NativeNode:
 
         return Manager(ask, self._secret)
 
-    def members(self, *, timeout: float = 5.0, local: bool = False) -> tuple[Member, ...]:
+    def members(self, *, timeout: float = 5.0, local: bool = False) -> tuple[MemberStatus, ...]:
         """Return the members as the leader sees them: roles, addresses, lag, and problems.
 
         ``local``: as this node knows them, even without a leader. Raises NoQuorum, RequestTimeout.
@@ -414,7 +414,7 @@ class NativeNode:
 
     def add_member(
         self, name: str, address: str, *, id: int | None = None, promote: bool = True, timeout: float = 60.0
-    ) -> Member:
+    ) -> MemberStatus:
         """Add a member, which is started with ``join=``. Returns when it has caught up and votes.
 
         See :class:`~quorate.node.membership.Manager` for this method and the next ones. Each can be called on any
@@ -422,11 +422,11 @@ class NativeNode:
         """
         return self._manager().add(name, address, id=id, promote=promote, timeout=_seconds(timeout))
 
-    def promote_member(self, member: int | str, *, timeout: float = 60.0) -> Member:
+    def promote_member(self, member: int | str, *, timeout: float = 60.0) -> MemberStatus:
         """Make a learner a voter when it has caught up."""
         return self._manager().promote(member, timeout=_seconds(timeout))
 
-    def demote_member(self, member: int | str, *, timeout: float = 10.0) -> Member:
+    def demote_member(self, member: int | str, *, timeout: float = 10.0) -> MemberStatus:
         """Make a voter a learner."""
         return self._manager().demote(member, timeout=_seconds(timeout))
 
@@ -436,15 +436,15 @@ class NativeNode:
 
     def replace_member(
         self, old: int | str, name: str, address: str, *, id: int | None = None, timeout: float = 60.0
-    ) -> Member:
+    ) -> MemberStatus:
         """Replace a member by a new one in one step, through a joint configuration."""
         return self._manager().replace(old, name, address, id=id, timeout=_seconds(timeout))
 
-    def change_address(self, member: int | str, address: str, *, timeout: float = 10.0) -> Member:
+    def change_address(self, member: int | str, address: str, *, timeout: float = 10.0) -> MemberStatus:
         """Change the address of a member."""
         return self._manager().change_address(member, address, timeout=_seconds(timeout))
 
-    def transfer_leadership(self, to: int | str | None = None, *, timeout: float = 5.0) -> Member:
+    def transfer_leadership(self, to: int | str | None = None, *, timeout: float = 5.0) -> MemberStatus:
         """Transfer leadership to a member, or to the one with the longest log. Returns the new leader."""
         return self._manager().transfer(to, timeout=_seconds(timeout))
 

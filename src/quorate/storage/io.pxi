@@ -471,12 +471,6 @@ def remove_file(str path, Faults faults=None):
     sync_directory(path.rpartition("/")[0] or ".", faults)
 
 
-def rename_file(str old, str new, Faults faults=None):
-    """Rename a file durably, within one directory."""
-    check(io_rename(table_of(faults), os.fsencode(old), os.fsencode(new)), "renaming", new)
-    sync_directory(new.rpartition("/")[0] or ".", faults)
-
-
 def checksum(bytes data not None, uint32_t start=0):
     """Return the CRC32C of the bytes, continued from ``start``.
 

@@ -21,7 +21,7 @@ from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
 from quorate.errors import NoQuorum, QuorateError, Unsupported
-from quorate.node.membership import OWN_VIEW, Member, Membership
+from quorate.node.membership import OWN_VIEW, Membership, MemberStatus
 from quorate.node.metrics import metrics_text
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
     return [_normalize(status, names) for status in by_node.values()]
 
 
-def _query(address: str, timeout: float, secret: Secret | None) -> tuple[dict[str, Any], tuple[Member, ...]]:
+def _query(address: str, timeout: float, secret: Secret | None) -> tuple[dict[str, Any], tuple[MemberStatus, ...]]:
     try:
         with NativeClient([address], follow=False, label="quorate status", secret=secret) as node:
             _, reply = node.ask(Kind.STATUS, b"", timeout).wait()
