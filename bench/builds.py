@@ -1,4 +1,4 @@
-"""The micro-benchmarks with several builds of Quorate, which take turns so that all meet the same machine.
+"""The micro-benchmarks with several builds of Quorate, which take turns so that all see the same load.
 
 Each build is a folder that was filled by ``pip install --no-deps --target FOLDER``. The table shows the best time of
 each benchmark, and its ratio to the first build.

@@ -1,9 +1,9 @@
-"""Lookups and builds of the placements beside the ring, and of the drop-in for uhashring. The ring has its own file.
+"""Lookups and builds of the placements other than the ring, and of the drop-in for uhashring.
 
     pytest bench/test_placement.py --benchmark-only --benchmark-group-by=group --benchmark-columns=min,median
 
-A lookup is timed over a list of 1,000 keys of 16 characters in one comprehension, so that the figure divided by 1,000
-is one call from Python and the turn of a loop.
+Lookups are timed in one comprehension over 1,000 keys of 16 characters. The figure divided by 1,000 is the time of one
+call from Python, including one iteration of the loop.
 """
 
 from __future__ import annotations

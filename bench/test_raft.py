@@ -3,8 +3,8 @@
 pytest bench/test_raft.py --benchmark-only
 pytest bench/test_raft.py --benchmark-only --benchmark-json=raft.json
 
-Each benchmark of many operations says in its extra information how many one round has (``operations``), so that
-mean / operations is the cost of one. A step is measured through Python: event made, step, update dropped.
+The `extra_info` of each benchmark has the number of operations in a round, and the nanoseconds of one. A step is
+measured through Python, so its time includes creating and dropping the update.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def run(
 
 
 def test_log_append_one_by_one(benchmark: Any) -> None:
-    """DESIGN §11: at most 80 ns for one entry of 64 B."""
+    """The target is 80 ns for an entry of 64 bytes."""
 
     def fill(log: RaftLog) -> None:
         append = log.append
@@ -60,7 +60,7 @@ def test_log_append_one_by_one(benchmark: Any) -> None:
 
 
 def test_log_append_in_batches(benchmark: Any) -> None:
-    """DESIGN §11: at most 20 ns an entry of 64 B."""
+    """The target is 20 ns for an entry of 64 bytes."""
 
     def fill(log: RaftLog) -> None:
         for _ in range(10):
@@ -78,7 +78,7 @@ def filled(count: int) -> RaftLog:
 
 @pytest.mark.parametrize("size", [10_000, 1_000_000])
 def test_log_truncate_a_thousand_of(benchmark: Any, size: int) -> None:
-    """The same for a short and a long log: it costs what it removes."""
+    """The cost depends on the removed entries, not on the length of the log."""
     log = filled(size)
 
     def restore() -> None:
@@ -90,7 +90,7 @@ def test_log_truncate_a_thousand_of(benchmark: Any, size: int) -> None:
 
 @pytest.mark.parametrize("size", [10_000, 1_000_000])
 def test_log_compact_a_thousand_of(benchmark: Any, size: int) -> None:
-    """The same for a short and a long log: it costs what it removes."""
+    """The cost depends on the removed entries, not on the length of the log."""
     log = filled(size)
 
     def restore() -> None:
@@ -113,8 +113,8 @@ def test_log_term(benchmark: Any) -> None:
 # Steps
 
 
-def carry_out(core: Raft, update: Any, now: int = 1_000) -> None:
-    """A disk and a state machine that are done at once."""
+def complete(core: Raft, update: Any, now: int = 1_000) -> None:
+    """Persist and apply an update immediately."""
     while update.ticket or update.apply:
         if update.ticket:
             last = update.entries[-1] if update.entries else None
@@ -129,28 +129,28 @@ def carry_out(core: Raft, update: Any, now: int = 1_000) -> None:
 
 
 def acknowledge(core: Raft, peers: tuple[int, ...], now: int = 1_000) -> None:
-    """The leader's disk and all peers have everything."""
+    """Commit the whole log, with acknowledgments from the leader's disk and from all peers."""
     last = core.log.last_index
     ticket = core.step(Propose(PAYLOAD, now=now)).ticket
-    carry_out(core, core.step(Persisted(ticket, last + 1, core.term, now=now)))
+    complete(core, core.step(Persisted(ticket, last + 1, core.term, now=now)))
     for id in peers:
         message = Message.make(
             "AppendEntriesResponse", sender=id, receiver=1, term=core.term, success=True, match_index=last + 1
         )
-        carry_out(core, core.step(Receive(message, now=now)))
+        complete(core, core.step(Receive(message, now=now)))
     assert core.commit == last + 1
 
 
 def leader(voters: tuple[int, ...] = (1, 2, 3)) -> Raft:
-    """A leader of term 1 whose first entry is committed."""
+    """Return a leader of term 1 whose first entry is committed."""
     config = RaftConfig(
         pre_vote=False, max_inflight_messages=10**6, max_inflight_bytes=2**40, max_uncommitted_bytes=2**40
     )
     core = Raft(1, voters=voters, seed=1, config=config)
-    carry_out(core, core.step(Campaign(now=0)))
+    complete(core, core.step(Campaign(now=0)))
     for id in voters[1:]:
         vote = Message.make("RequestVoteResponse", sender=id, receiver=1, term=1, granted=True)
-        carry_out(core, core.step(Receive(vote, now=0)))
+        complete(core, core.step(Receive(vote, now=0)))
     acknowledge(core, voters[1:])
     assert core.role == "leader"
     return core
@@ -171,7 +171,7 @@ def test_step_propose(benchmark: Any, voters: int) -> None:
 
 
 def test_step_propose_batch(benchmark: Any) -> None:
-    """The same, 64 entries in one event: the cost of an entry."""
+    """The same with 64 entries in one event. The figure is for one entry."""
     core = leader()
     event = Propose([PAYLOAD] * 64, now=2_000)
 
@@ -184,7 +184,7 @@ def test_step_propose_batch(benchmark: Any) -> None:
 
 
 def test_step_acknowledgement(benchmark: Any) -> None:
-    """A leader takes in an acknowledgement that commits nothing new."""
+    """A leader receives an acknowledgement that commits nothing new."""
     core = leader()
     event = Receive(
         Message.make("AppendEntriesResponse", sender=2, receiver=1, term=1, success=True, match_index=1), now=2_000
@@ -219,7 +219,7 @@ def test_step_heartbeat(benchmark: Any) -> None:
 
 @pytest.mark.parametrize("entries", [1, 64])
 def test_step_append_entries(benchmark: Any, entries: int) -> None:
-    """A follower takes in an append of 64 B entries; the figure is for one message."""
+    """A follower receives an append of 64 B entries; the figure is for one message."""
 
     def prepare() -> tuple[Any, dict[str, Any]]:
         events = [

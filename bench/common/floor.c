@@ -1,12 +1,13 @@
-/* The floor under a durable put of three nodes: what the hardware takes when there is no protocol.
+/* The floor under a durable put on three nodes: what the hardware takes when there is no protocol.
  *
- * One process asks, one leads, two follow; TCP on loopback between them. A record is durable when two of the three have
- * written it into a zero-filled file of their own and fdatasync came back. The leader's disk has a thread of its own and works
- * while the followers do. Everything that waits goes into one write (group commit).
+ * A client, a leader and two followers are processes that talk TCP on loopback. A record is durable when two of the three
+ * nodes have written it to a zero-filled file of their own and fdatasync has returned. The leader writes in a separate thread,
+ * in parallel with the followers. All waiting records go into one write (group commit).
  *
- *   cc -O2 -o floor bench/floor.c -lpthread && ./floor WINDOW COUNT BYTES [DIR]
- *   prints one line of JSON: window, count, bytes, rate (1/s), p50_us, p99_us, and the disk alone and the round trip alone:
- *   sync_p50_us, sync_p99_us, echo_p50_us
+ *   cc -O2 -o floor bench/common/floor.c -lpthread && ./floor WINDOW COUNT BYTES [DIR]
+ *
+ * Prints one line of JSON: window, count, bytes, rate (1/s), p50_us and p99_us of the commits; sync_p50_us and sync_p99_us of
+ * the disk alone; echo_p50_us of the round trip alone.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -27,12 +28,12 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { FILE_BYTES = 64 << 20, BUFFER = 8 << 20, PROBES = 300 };
+enum { FILE_BYTES = 8 << 20, BUFFER = 8 << 20, PROBES = 200 };
 
 static size_t record = 128;
 static const char *folder = ".";
 
-static void give_up(const char *what) {
+static void fail(const char *what) {
     fprintf(stderr, "floor: %s: %s\n", what, strerror(errno));
     exit(1);
 }
@@ -55,9 +56,9 @@ static uint64_t quantile(uint64_t *times, size_t count, double q) {
 
 /* Sockets ------------------------------------------------------------------------------------------------------------ */
 
-static int prompt_socket(int s) {
+static int no_delay(int s) {
     int on = 1;
-    if (setsockopt(s, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on)) give_up("TCP_NODELAY");
+    if (setsockopt(s, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on)) fail("TCP_NODELAY");
     return s;
 }
 
@@ -65,7 +66,7 @@ static int listener(uint16_t *port) {
     struct sockaddr_in at = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     socklen_t size = sizeof at;
     int s = socket(AF_INET, SOCK_STREAM, 0);
-    if (s < 0 || bind(s, (struct sockaddr *)&at, size) || listen(s, 4) || getsockname(s, (struct sockaddr *)&at, &size)) give_up("listen");
+    if (s < 0 || bind(s, (struct sockaddr *)&at, size) || listen(s, 4) || getsockname(s, (struct sockaddr *)&at, &size)) fail("listen");
     *port = ntohs(at.sin_port);
     return s;
 }
@@ -73,27 +74,27 @@ static int listener(uint16_t *port) {
 static int dial(uint16_t port) {
     struct sockaddr_in to = {.sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     int s = socket(AF_INET, SOCK_STREAM, 0);
-    if (s < 0 || connect(s, (struct sockaddr *)&to, sizeof to)) give_up("connect");
-    return prompt_socket(s);
+    if (s < 0 || connect(s, (struct sockaddr *)&to, sizeof to)) fail("connect");
+    return no_delay(s);
 }
 
-static int answer(int s) {
-    int made = accept(s, NULL, NULL);
-    if (made < 0) give_up("accept");
-    return prompt_socket(made);
+static int accept_one(int s) {
+    int result = accept(s, NULL, NULL);
+    if (result < 0) fail("accept");
+    return no_delay(result);
 }
 
-static void put_all(int s, const void *bytes, size_t size) {
+static void send_all(int s, const void *bytes, size_t size) {
     for (const char *at = bytes; size;) {
         ssize_t done = send(s, at, size, MSG_NOSIGNAL);
-        if (done <= 0) exit(0); /* the other side has ended: so do we */
+        if (done <= 0) exit(0); /* the other side has closed the connection */
         at += done;
         size -= (size_t)done;
     }
 }
 
-/* Reads behind `*have` bytes of `into`, and ends the process when the other side has. */
-static void take_some(int s, char *into, size_t *have) {
+/* Append to the `*have` bytes in `into`. Exit when the other side closes the connection. */
+static void receive_some(int s, char *into, size_t *have) {
     ssize_t done = recv(s, into + *have, BUFFER - *have, 0);
     if (done <= 0) exit(0);
     *have += (size_t)done;
@@ -106,35 +107,35 @@ static int zeroed_file(void) {
     static char zeros[1 << 20];
     snprintf(path, sizeof path, "%s/floor-%d.tmp", folder, (int)getpid());
     int fd = open(path, O_CREAT | O_RDWR | O_TRUNC | O_CLOEXEC, 0600);
-    if (fd < 0) give_up(path);
+    if (fd < 0) fail(path);
     unlink(path);
     for (int i = 0; i < FILE_BYTES / (1 << 20); i++)
-        if (write(fd, zeros, sizeof zeros) != (ssize_t)sizeof zeros) give_up("filling the file");
-    if (fsync(fd)) give_up("fsync");
+        if (write(fd, zeros, sizeof zeros) != (ssize_t)sizeof zeros) fail("filling the file");
+    if (fsync(fd)) fail("fsync");
     return fd;
 }
 
 static void durable_write(int fd, const char *bytes, size_t size, off_t *at) {
     if (*at + (off_t)size > FILE_BYTES) *at = 0;
-    if (pwrite(fd, bytes, size, *at) != (ssize_t)size || fdatasync(fd)) give_up("write");
+    if (pwrite(fd, bytes, size, *at) != (ssize_t)size || fdatasync(fd)) fail("write");
     *at += (off_t)size;
 }
 
 /* The three nodes ---------------------------------------------------------------------------------------------------- */
 
-static void follow(int s) {
+static void follow(int s, int fd) {
     char *bytes = malloc(BUFFER);
     size_t have = 0;
     uint64_t written = 0;
     off_t at = 0;
-    int fd = zeroed_file(), leader = answer(s);
+    int leader = accept_one(s);
     for (;;) {
-        take_some(leader, bytes, &have);
+        receive_some(leader, bytes, &have);
         size_t whole = have - have % record;
         if (!whole) continue;
         durable_write(fd, bytes, whole, &at);
         written += whole / record;
-        put_all(leader, &written, sizeof written);
+        send_all(leader, &written, sizeof written);
         memmove(bytes, bytes + whole, have -= whole);
     }
 }
@@ -144,15 +145,13 @@ static struct {
     pthread_cond_t filled;
     char *waiting;
     size_t size;
-    int wake;
+    int wake, fd;
 } queue = {.lock = PTHREAD_MUTEX_INITIALIZER, .filled = PTHREAD_COND_INITIALIZER};
 
 static void *disk(void *unused) {
     char *taken = malloc(BUFFER);
     uint64_t written = 0;
     off_t at = 0;
-    int fd = zeroed_file();
-    put_all(queue.wake, &written, sizeof written); /* ready */
     for (;;) {
         pthread_mutex_lock(&queue.lock);
         while (!queue.size) pthread_cond_wait(&queue.filled, &queue.lock);
@@ -162,9 +161,9 @@ static void *disk(void *unused) {
         queue.waiting = swap;
         queue.size = 0;
         pthread_mutex_unlock(&queue.lock);
-        durable_write(fd, taken, size, &at);
+        durable_write(queue.fd, taken, size, &at);
         written += size / record;
-        put_all(queue.wake, &written, sizeof written);
+        send_all(queue.wake, &written, sizeof written);
     }
     return unused;
 }
@@ -174,23 +173,23 @@ static uint64_t second_of_three(const uint64_t v[3]) {
     return v[2] < low ? low : v[2] > high ? high : v[2];
 }
 
-static void lead(int s, const uint16_t ports[2]) {
+static void lead(int s, int fd, const uint16_t ports[2]) {
     int pair[2];
     pthread_t thread;
     char *bytes = malloc(BUFFER);
     char partial[3][sizeof(uint64_t)];
     size_t have = 0, got[3] = {0, 0, 0};
-    uint64_t durable[3] = {0, 0, 0}, told = 0;
-    if (socketpair(AF_UNIX, SOCK_STREAM, 0, pair)) give_up("socketpair");
+    uint64_t durable[3] = {0, 0, 0}, committed = 0;
+    if (socketpair(AF_UNIX, SOCK_STREAM, 0, pair)) fail("socketpair");
     queue.waiting = malloc(BUFFER);
     queue.wake = pair[1];
+    queue.fd = fd;
     pthread_create(&thread, NULL, disk, NULL);
     struct pollfd p[4] = {{pair[0], POLLIN, 0}, {dial(ports[0]), POLLIN, 0}, {dial(ports[1]), POLLIN, 0}, {-1, POLLIN, 0}};
-    if (recv(pair[0], partial[0], sizeof(uint64_t), MSG_WAITALL) != sizeof(uint64_t)) give_up("the disk's thread");
-    p[3].fd = answer(s);
+    p[3].fd = accept_one(s);
     while (poll(p, 4, -1) >= 0) {
         if (p[3].revents) {
-            take_some(p[3].fd, bytes, &have);
+            receive_some(p[3].fd, bytes, &have);
             size_t whole = have - have % record;
             if (whole) {
                 pthread_mutex_lock(&queue.lock);
@@ -198,7 +197,7 @@ static void lead(int s, const uint16_t ports[2]) {
                 queue.size += whole;
                 pthread_cond_signal(&queue.filled);
                 pthread_mutex_unlock(&queue.lock);
-                for (int i = 1; i <= 2; i++) put_all(p[i].fd, bytes, whole);
+                for (int i = 1; i <= 2; i++) send_all(p[i].fd, bytes, whole);
                 memmove(bytes, bytes + whole, have -= whole);
             }
         }
@@ -211,13 +210,14 @@ static void lead(int s, const uint16_t ports[2]) {
             got[i] = 0;
         }
         uint64_t now = second_of_three(durable);
-        if (now > told) put_all(p[3].fd, &now, sizeof now), told = now;
+        if (now > committed) send_all(p[3].fd, &now, sizeof now), committed = now;
     }
 }
 
-/* What is measured --------------------------------------------------------------------------------------------------- */
+/* The measurement ---------------------------------------------------------------------------------------------------- */
 
-static void commits(int s, size_t window, size_t count, uint64_t *times) {
+/* Commit `count` records after the `earlier` ones of this connection, and store the microseconds of each in `times`. */
+static void commit_records(int s, size_t earlier, size_t window, size_t count, uint64_t *times) {
     uint64_t *sent = calloc(count, sizeof *sent);
     char *one = calloc(window, record);
     size_t out = 0, done = 0;
@@ -228,22 +228,22 @@ static void commits(int s, size_t window, size_t count, uint64_t *times) {
             uint64_t now = microseconds();
             for (size_t i = 0; i < more; i++) sent[out + i] = now;
             out += more;
-            put_all(s, one, more * record);
+            send_all(s, one, more * record);
         }
-        uint64_t told;
-        if (recv(s, &told, sizeof told, MSG_WAITALL) != sizeof told) give_up("the leader");
+        uint64_t committed;
+        if (recv(s, &committed, sizeof committed, MSG_WAITALL) != sizeof committed) fail("the leader");
         uint64_t now = microseconds();
-        for (; done < told; done++) times[done] = now - sent[done];
+        for (; done < committed - earlier; done++) times[done] = now - sent[done];
     }
     free(sent);
     free(one);
 }
 
 static pid_t child(void) {
-    pid_t made = fork();
-    if (made < 0) give_up("fork");
-    if (made == 0) prctl(PR_SET_PDEATHSIG, SIGKILL);
-    return made;
+    pid_t result = fork();
+    if (result < 0) fail("fork");
+    if (result == 0) prctl(PR_SET_PDEATHSIG, SIGKILL);
+    return result;
 }
 
 int main(int argc, char **argv) {
@@ -269,35 +269,32 @@ int main(int argc, char **argv) {
     close(fd);
     if (child() == 0) {
         char *got = malloc(BUFFER);
-        for (int c = answer(s[3]);;) {
+        for (int c = accept_one(s[3]);;) {
             size_t have = 0;
-            take_some(c, got, &have);
-            put_all(c, got, have);
+            receive_some(c, got, &have);
+            send_all(c, got, have);
         }
     }
     int c = dial(port[3]);
     for (int i = 0; i < PROBES; i++) {
         uint64_t begin = microseconds();
-        put_all(c, bytes, record);
-        if (recv(c, bytes, record, MSG_WAITALL) != (ssize_t)record) give_up("echo");
+        send_all(c, bytes, record);
+        if (recv(c, bytes, record, MSG_WAITALL) != (ssize_t)record) fail("echo");
         echo[i] = microseconds() - begin;
     }
     close(c);
 
-    uint64_t *times = malloc(count * sizeof *times);
+    /* Filling the files and starting the processes are not part of the measurement. */
+    uint64_t *times = malloc((count + window) * sizeof *times);
+    int files[3];
+    for (int i = 0; i < 3; i++) files[i] = zeroed_file();
     for (int i = 0; i < 2; i++)
-        if (child() == 0) follow(s[i]);
-    if (child() == 0) lead(s[2], port);
+        if (child() == 0) follow(s[i], files[i]);
+    if (child() == 0) lead(s[2], files[2], port);
     c = dial(port[2]);
-    commits(c, window, window, times); /* everybody is there, and warm */
-    close(c);
-    while (wait(NULL) > 0) {}
-    for (int i = 0; i < 2; i++)
-        if (child() == 0) follow(s[i]);
-    if (child() == 0) lead(s[2], port);
-    c = dial(port[2]);
+    commit_records(c, 0, window, window, times);
     uint64_t begin = microseconds();
-    commits(c, window, count, times);
+    commit_records(c, window, window, count, times);
     uint64_t took = microseconds() - begin;
     close(c);
     while (wait(NULL) > 0) {}

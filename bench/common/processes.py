@@ -1,13 +1,9 @@
-"""What the benchmarks of a cluster share: the floor of the same run, followers, what a process costs, tables.
-
-Knows nothing of what is measured.
-"""
+"""Child processes that exchange lines of JSON, and the processor time and memory of a process."""
 
 from __future__ import annotations
 
 import json
 import os
-import platform
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -15,51 +11,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from quorate.raft import BUILD
-
-HERE = Path(__file__).parent
-
-
-def machine() -> str:
-    """Where the figures come from, with the load of the minute before: on a busy machine they do not count."""
-    return (
-        f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}, build {BUILD}, "
-        f"load {os.getloadavg()[0]:.1f}"
-    )
-
-
-class Floor:
-    """`floor.c`, compiled into ``folder``, where it also writes: run it where the nodes keep their data."""
-
-    def __init__(self, folder: str) -> None:
-        self.folder = folder
-        self.program = f"{folder}/floor"
-        compiler = os.environ.get("CC", "cc").split()[-1]
-        subprocess.run([compiler, "-O2", "-o", self.program, HERE / "floor.c", "-lpthread"], check=True)
-
-    def run(self, window: int, count: int) -> dict[str, Any]:
-        said = subprocess.run(
-            [self.program, str(window), str(count), "128", self.folder], check=True, capture_output=True, text=True
-        )
-        found: dict[str, Any] = json.loads(said.stdout)
-        return found
-
-
-def said_of(floor: dict[str, Any]) -> str:
-    """The line about disk and loopback that stands under a table."""
-    return (
-        f"fdatasync alone: p50 {floor['sync_p50_us']} µs, p99 {floor['sync_p99_us']} µs; "
-        f"loopback round trip alone: p50 {floor['echo_p50_us']} µs; "
-        f"a durable write on two of three disks without a protocol: p50 {floor['p50_us']} µs"
-    )
+BENCH = Path(__file__).resolve().parents[1]
+"""The folder of the commands. A child process that imports from `common` must start through one of them."""
+TIMEOUT = 60.0
+"""Seconds after which a benchmark gives up waiting."""
+STOP_SECONDS = 20.0
 
 
 @contextmanager
-def child(command: Sequence[Any], python: str = sys.executable, **settings: Any) -> Iterator[subprocess.Popen[str]]:
-    """A process that ends when its standard input does; it is killed, by its own id, if it does not."""
-    process = subprocess.Popen(
-        [python, *map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **settings
-    )
+def child(command: Sequence[Any], python: str = sys.executable) -> Iterator[subprocess.Popen[str]]:
+    """Run a Python script that exits when its standard input is closed. Kill it if it does not."""
+    process = subprocess.Popen([python, *map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert process.stdin is not None
     assert process.stdout is not None
     try:
@@ -67,44 +29,57 @@ def child(command: Sequence[Any], python: str = sys.executable, **settings: Any)
     finally:
         try:
             process.stdin.close()
-            process.wait(20)
+            process.wait(STOP_SECONDS)
         except (BrokenPipeError, subprocess.TimeoutExpired):
             process.kill()
             process.wait()
         process.stdout.close()
 
 
-def order(process: subprocess.Popen[str], what: Any) -> None:
-    """One line of JSON to a child."""
+def send(process: subprocess.Popen[str], message: Any) -> None:
+    """Write one line of JSON to a child."""
     assert process.stdin is not None
-    process.stdin.write(json.dumps(what) + "\n")
+    process.stdin.write(json.dumps(message) + "\n")
     process.stdin.flush()
 
 
-def answer(process: subprocess.Popen[str]) -> Any:
-    """The next line of JSON from a child."""
+def receive(process: subprocess.Popen[str]) -> Any:
+    """Read one line of JSON from a child."""
     assert process.stdout is not None
     line = process.stdout.readline()
     if not line:
-        raise RuntimeError("the process has ended; what it said stands above")
+        raise RuntimeError("a child process has exited: see its output above")
     return json.loads(line)
 
 
-def processor_seconds(process: int) -> float:
-    """What all threads that a process has now have used, to the nanosecond where the system counts so."""
-    tasks = Path(f"/proc/{process}/task")
+def stop(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a process, and kill it if it does not exit."""
+    process.terminate()
     try:
-        return sum(int((each / "schedstat").read_text().split()[0]) for each in tasks.iterdir()) / 1e9
-    except FileNotFoundError:
-        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+        process.wait(STOP_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def compile_c(source: Path, folder: str | Path) -> Path:
+    """Compile a C program into ``folder`` and return its path."""
+    program = Path(folder, source.stem).resolve()
+    compiler = os.environ.get("CC", "cc").split()[-1]
+    subprocess.run([compiler, "-O2", "-o", program, source, "-lpthread"], check=True)
+    return program
+
+
+def processor_seconds(pid: int) -> float:
+    """Return the processor time of the live threads of a process, to the nanosecond if the kernel counts it."""
+    try:
+        return (
+            sum(int((task / "schedstat").read_text().split()[0]) for task in Path(f"/proc/{pid}/task").iterdir()) / 1e9
+        )
+    except (FileNotFoundError, ProcessLookupError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def resident_bytes(process: int) -> int:
-    return int(Path(f"/proc/{process}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """In Markdown."""
-    lines = [head, ["---"] * len(head), *rows]
-    return "\n".join("| " + " | ".join(row) + " |" for row in lines)
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")

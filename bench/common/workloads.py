@@ -1,190 +1,223 @@
-"""What a client's process measures with any peer. Knows no peer, and nothing of how a table looks."""
+"""Timed loops that work with any client library, and the statistics of their samples."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import statistics
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
-
-from contract import Turn
 
 VALUE = bytes(100)
 KEYS = 1000
 HOLD_SECONDS = 0.001
-"""A holder's work: time enough for the others to stand in the queue."""
+"""How long a contender holds a lock: long enough for the previous holder to queue up again."""
 FIRST_HOLD_SECONDS = 0.15
-PATIENCE = 30.0
+"""How long the first holder waits for all contenders to queue up."""
+TIMEOUT = 30.0
+
+
+@dataclass
+class Samples:
+    """The seconds that each operation took, and the seconds that all of them took together."""
+
+    times: list[float]
+    elapsed: float = 0.0
+
+
+def p99(times: Sequence[float]) -> float:
+    return sorted(times)[math.ceil(len(times) * 0.99) - 1]
+
+
+def quantiles(times: Sequence[float]) -> dict[str, float]:
+    """Return p50 and p99 of times in seconds, in microseconds."""
+    return {"p50_us": statistics.median(times) * 1e6, "p99_us": p99(times) * 1e6}
+
+
+def median_round(rounds: Sequence[dict[str, Any]], by: str) -> dict[str, Any]:
+    """Return the round in which the figure ``by`` has its median."""
+    return sorted(rounds, key=lambda figures: figures[by])[len(rounds) // 2]
 
 
 def key(number: int) -> str:
     return f"key-{number % KEYS:012d}"
 
 
-def singly(work: Callable[[int], Any], seconds: float) -> Turn:
-    """One after the other, from one thread."""
+def time_calls(work: Callable[[int], object], count: int) -> list[float]:
+    """Call ``work`` with the numbers below ``count``, and return the seconds of each call."""
+    times = []
+    for number in range(count):
+        start = time.perf_counter()
+        work(number)
+        times.append(time.perf_counter() - start)
+    return times
+
+
+def repeat_for(work: Callable[[int], object], seconds: float) -> Samples:
+    """Call ``work`` with 0, 1, 2, … until the time is up."""
     times: list[float] = []
-    begin = now = time.perf_counter()
-    while now - begin < seconds:
+    start = now = time.perf_counter()
+    while now - start < seconds:
         work(len(times))
-        then, now = now, time.perf_counter()
-        times.append(now - then)
-    return Turn(times, now - begin)
+        previous, now = now, time.perf_counter()
+        times.append(now - previous)
+    return Samples(times, now - start)
 
 
-async def locked(lock: Any, seconds: float) -> Turn:
-    """A lock of asyncio, taken and given back one after the other."""
-    await lock.acquire()
+async def lock_and_release(lock: Any, seconds: float) -> Samples:
+    """Acquire and release an uncontended asyncio lock until the time is up."""
+    await lock.acquire()  # opens a session, if the library has one
     await lock.release()
     times: list[float] = []
-    begin = now = time.perf_counter()
-    while now - begin < seconds:
+    start = now = time.perf_counter()
+    while now - start < seconds:
         await lock.acquire()
         await lock.release()
-        then, now = now, time.perf_counter()
-        times.append(now - then)
-    return Turn(times, now - begin)
+        previous, now = now, time.perf_counter()
+        times.append(now - previous)
+    return Samples(times, now - start)
 
 
-async def flooded(put: Callable[[str, bytes], Awaitable[Any]], window: int, seconds: float) -> Turn:
-    """So many tasks of asyncio, each of which awaits its put and begins the next."""
+async def flood_with_tasks(put: Callable[[str, bytes], Awaitable[Any]], window: int, seconds: float) -> Samples:
+    """Keep ``window`` puts outstanding, each awaited by a task of its own."""
     times: list[float] = []
-    # Connections are opened, and queues have their size, before anything counts.
+    # Open the connections and grow the queues before the clock starts.
     await asyncio.gather(*(put(key(number), VALUE) for number in range(window)))
-    begin = time.perf_counter()
-    end = begin + seconds
+    start = time.perf_counter()
+    end = start + seconds
 
-    async def work(number: int) -> None:
-        mine = key(number)
+    async def work(own_key: str) -> None:
         now = time.perf_counter()
         while True:
-            await put(mine, VALUE)
-            then, now = now, time.perf_counter()
-            times.append(now - then)
+            await put(own_key, VALUE)
+            previous, now = now, time.perf_counter()
+            times.append(now - previous)
             if now >= end:
                 return
 
-    await asyncio.gather(*(work(number) for number in range(window)))
-    return Turn(times, time.perf_counter() - begin)
+    await asyncio.gather(*(work(key(number)) for number in range(window)))
+    return Samples(times, time.perf_counter() - start)
 
 
-def flooded_by_callbacks(
-    begin_put: Callable[[str, bytes, Callable[[], None]], Any], window: int, seconds: float
-) -> Turn:
-    """For libraries that call back, from whatever thread: each answer begins the next put."""
+def flood_with_callbacks(
+    start_put: Callable[[str, bytes, Callable[[], None]], Any], window: int, seconds: float
+) -> Samples:
+    """Keep ``window`` puts outstanding. The callback of each put, in any thread, starts the next one."""
     times: list[float] = []
-    over = threading.Semaphore(0)
-    begin = time.perf_counter()
-    end = begin + seconds
+    finished = threading.Semaphore(0)
+    start = time.perf_counter()
+    end = start + seconds
 
-    def one(number: int) -> None:
+    def put(number: int) -> None:
         sent = time.perf_counter()
 
-        def answered() -> None:
+        def on_reply() -> None:
             now = time.perf_counter()
             times.append(now - sent)
             if now < end:
-                one(number + window)
+                put(number + window)
             else:
-                over.release()
+                finished.release()
 
-        begin_put(key(number), VALUE, answered)
+        start_put(key(number), VALUE, on_reply)
 
     for number in range(window):
-        one(number)
+        put(number)
     for _ in range(window):
-        if not over.acquire(timeout=PATIENCE):
-            raise TimeoutError("puts were begun that nobody answered")
-    return Turn(times, time.perf_counter() - begin)
+        if not finished.acquire(timeout=TIMEOUT):
+            raise TimeoutError(f"a put got no reply within {TIMEOUT:g} s")
+    return Samples(times, time.perf_counter() - start)
 
 
-class _Relay:
-    """Who had the lock last. A releaser stands back until the lock was seen with another: a hand-over, not a retake."""
+class _HandOvers:
+    """Times each hand-over of a lock, from the call of release to the next holder's running code.
+
+    After a release, a contender waits until another one has had the lock. Otherwise it could take the lock right back.
+    """
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
-        self.begin = time.perf_counter()
+        self.start = time.perf_counter()
         self.end = math.inf
-        self.released = 0.0
-        self.by = -1
+        self.released_at = 0.0
+        self.holder = -1
         self.times: list[float] = []
 
-    def taken(self, me: int) -> float:
-        """How long to hold it now."""
+    def acquired(self, contender: int) -> float:
+        """Record a new holder, and return how long it should hold the lock."""
         now = time.perf_counter()
-        if self.by >= 0 and self.by != me and (now < self.end or not self.times):
-            self.times.append(now - self.released)
-        first = self.by < 0
-        self.by = me
-        return FIRST_HOLD_SECONDS if first else HOLD_SECONDS
+        is_first = self.holder < 0
+        if not is_first and self.holder != contender and (now < self.end or not self.times):
+            self.times.append(now - self.released_at)
+        self.holder = contender
+        return FIRST_HOLD_SECONDS if is_first else HOLD_SECONDS
 
-    def let_go(self) -> None:
-        """It will be released now; with the first time the clock begins to run."""
-        self.released = time.perf_counter()
+    def releasing(self) -> None:
+        """Record that the holder is about to release the lock. The first release starts the clock."""
+        self.released_at = time.perf_counter()
         if self.end == math.inf:
-            self.end = self.released + self.seconds
+            self.end = self.released_at + self.seconds
 
-    def turn(self) -> Turn:
-        return Turn(self.times, time.perf_counter() - self.begin)
+    def is_over(self) -> bool:
+        return time.perf_counter() > self.end
+
+    def samples(self) -> Samples:
+        return Samples(self.times, time.perf_counter() - self.start)
 
 
-def contended(make: Callable[[], Any], contenders: int, seconds: float) -> Turn:
-    """From the call of release to the next holder's running code; every contender is a thread with its own lock."""
-    relay = _Relay(seconds)
+def contend_with_threads(make_lock: Callable[[], Any], contenders: int, seconds: float) -> Samples:
+    """Time the hand-overs between threads, each of which has its own lock object."""
+    hand_overs = _HandOvers(seconds)
     changed = threading.Condition()
     errors: list[BaseException] = []
 
-    def work(me: int) -> None:
+    def work(contender: int) -> None:
         try:
-            lock = make()
-            while True:
+            lock = make_lock()
+            while not hand_overs.is_over():
                 lock.acquire()
                 with changed:
-                    hold = relay.taken(me)
+                    hold_seconds = hand_overs.acquired(contender)
                     changed.notify_all()
-                time.sleep(hold)
-                relay.let_go()
+                time.sleep(hold_seconds)
+                hand_overs.releasing()
                 lock.release()
                 with changed:
-                    if not changed.wait_for(lambda: relay.by != me or time.perf_counter() > relay.end, PATIENCE):
-                        raise TimeoutError("a lock was released and nobody got it")
-                if time.perf_counter() > relay.end:
-                    return
+                    if not changed.wait_for(lambda: hand_overs.holder != contender or hand_overs.is_over(), TIMEOUT):
+                        raise TimeoutError(f"no contender got a released lock within {TIMEOUT:g} s")
         except BaseException as error:
             errors.append(error)
 
-    threads = [threading.Thread(target=work, args=(me,), daemon=True) for me in range(contenders)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        # Whoever stands back when the time is over is told by nobody.
-        while each.is_alive() and time.perf_counter() < relay.begin + seconds + 2 * PATIENCE:
-            each.join(0.05)
+    threads = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(contenders)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        # The last holder waits for a successor, and no other contender wakes it when the time is up.
+        while thread.is_alive() and time.perf_counter() < hand_overs.start + seconds + 2 * TIMEOUT:
+            thread.join(0.05)
             with changed:
                 changed.notify_all()
     if errors:
         raise errors[0]
-    return relay.turn()
+    return hand_overs.samples()
 
 
-async def contended_by_tasks(make: Callable[[], Any], contenders: int, seconds: float) -> Turn:
-    """The same with tasks of asyncio; ``make`` gives an object whose acquire and release are awaited."""
-    relay = _Relay(seconds)
+async def contend_with_tasks(make_lock: Callable[[], Any], contenders: int, seconds: float) -> Samples:
+    """Time the hand-overs between asyncio tasks, each of which has its own lock object."""
+    hand_overs = _HandOvers(seconds)
 
-    async def work(me: int) -> None:
-        lock = make()
-        while True:
+    async def work(contender: int) -> None:
+        lock = make_lock()
+        while not hand_overs.is_over():
             await lock.acquire()
-            hold = relay.taken(me)
-            await asyncio.sleep(hold)
-            relay.let_go()
+            await asyncio.sleep(hand_overs.acquired(contender))
+            hand_overs.releasing()
             await lock.release()
-            while relay.by == me and time.perf_counter() < relay.end:
-                await asyncio.sleep(0.002)  # one task at most is here
-            if time.perf_counter() > relay.end:
-                return
+            while hand_overs.holder == contender and not hand_overs.is_over():
+                await asyncio.sleep(0.002)  # at most one task polls here
 
-    await asyncio.wait_for(asyncio.gather(*(work(me) for me in range(contenders))), seconds + PATIENCE)
-    return relay.turn()
+    await asyncio.wait_for(asyncio.gather(*map(work, range(contenders))), seconds + TIMEOUT)
+    return hand_overs.samples()

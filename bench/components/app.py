@@ -1,14 +1,15 @@
-"""Calls of components between two processes, and what callers notice when slots move: `python bench/app.py`.
+"""Calls of components between two processes, and the pauses when slots move: `python bench/app.py`.
 
-Beside them, in turns and in the same run: a bare asyncio echo that collects what it writes as the framework does, plain
-durable puts by the same client, and xoscar and grpc.aio if they are installed. Three nodes on this machine keep the
-state. Prints Markdown, or with --json one object. Ratios count; the machine has to be quiet. On a busy one look at the
-processor time, which is that of a call in its caller and in the worker together.
+These take turns with the calls: a bare asyncio echo that batches its writes as the framework does, plain durable puts,
+and xoscar and grpc.aio if they are installed. Three nodes on this machine store the state. The ratios need a quiet
+machine. On a busy one, look at the processor time, which is that of the caller and the worker together.
 
-With --distance 0.06 only moves are measured, and each request to the cluster takes 60 ms longer. What callers notice
-then depends on how many requests follow each other, and hardly on the processor.
+With --distance 0.06, only moves are measured, and each request to the cluster takes 60 ms longer. The pauses then
+depend on the number of consecutive requests, and hardly on the processor.
 
-With --before PYTHON only calls are measured, in turns with the build of Quorate that this Python has.
+With --before PYTHON, only calls are measured, in turns with the build of Quorate in that Python.
+
+Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
@@ -29,24 +30,26 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final
 
 import quorate.app as q
-from beside import HERE, answer, child, machine, order, processor_seconds, resident_bytes, table
+from common.output import machine, table
+from common.processes import BENCH, child, processor_seconds, receive, resident_bytes, send
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 
+SCRIPT = BENCH / "app.py"
 PAYLOAD = b"x" * 100
 OUTSTANDING = 256
 FRAME_MESSAGES_MAX = 64
 """As in the framework."""
 SLOTS = (256, 1024)
 CALM_SECONDS = 0.5
-"""As long as a worker needs to join: the longest call without a move is what the machine and the event loops add."""
+"""About as long as a worker needs to join. The longest call in this time without a move is the baseline."""
 DISTANCE: Final = "BENCH_DISTANCE"
-"""Environment variable with the seconds that a request takes longer. Workers inherit it."""
+"""The environment variable with the seconds that are added to each request. Workers inherit it."""
 Call = Callable[[], Awaitable[Any]]
 
 
-def app_of(slots: int, encrypt: bool = False) -> tuple[q.App, Any]:
-    """The app of this benchmark with so many slots."""
+def make_app(slots: int, encrypt: bool = False) -> tuple[q.App, Any]:
+    """Return the app of this benchmark and its component."""
     app = q.App(f"bench-{slots}{'-encrypted' * encrypt}", encrypt=encrypt)
 
     class Bench(q.Component[str]):
@@ -71,11 +74,11 @@ def app_of(slots: int, encrypt: bool = False) -> tuple[q.App, Any]:
     return app, app.sharded(slots=slots, max_active=1_000_000)(Bench)
 
 
-def move_away(seconds: float) -> None:
-    """Let each request of this process to the cluster take so much longer, half of it on the way there."""
+def add_distance(seconds: float) -> None:
+    """Delay each request of this process to the cluster: half of the time before it, and half after."""
     run, submit = AsyncRunner.run, AsyncRunner.submit
 
-    async def later(request: Callable[[], Awaitable[Any]]) -> Any:
+    async def delayed(request: Callable[[], Awaitable[Any]]) -> Any:
         await asyncio.sleep(seconds / 2)
         try:
             return await request()
@@ -83,20 +86,20 @@ def move_away(seconds: float) -> None:
             await asyncio.sleep(seconds / 2)
 
     changed: Any = AsyncRunner
-    changed.run = lambda runner, flow: later(lambda: run(runner, flow))
-    changed.submit = lambda runner, *command: asyncio.ensure_future(later(lambda: submit(runner, *command)))
+    changed.run = lambda runner, flow: delayed(lambda: run(runner, flow))
+    changed.submit = lambda runner, *command: asyncio.ensure_future(delayed(lambda: submit(runner, *command)))
 
 
 async def serve(url: str, name: str, slots: int, encrypt: bool) -> None:
-    """A worker. Says when Python has started, joins when its input has a line, and says when all slots have owners."""
-    app, _ = app_of(slots, encrypt)
+    """Run a worker. It reports its start, joins on a line of input, and reports when all slots have owners."""
+    app, _ = make_app(slots, encrypt)
     print("null", flush=True)
     sys.stdin.readline()
-    begun = time.perf_counter()
+    start = time.perf_counter()
     async with app.run(url, name=name, ttl=2.0) as running:
         while len(running.watcher.table.claims.get("Bench", {})) < slots:
             await running.watcher.change(1.0)
-        print(json.dumps({"seconds": time.perf_counter() - begun}), flush=True)
+        print(json.dumps({"seconds": time.perf_counter() - start}), flush=True)
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
@@ -104,8 +107,7 @@ async def serve(url: str, name: str, slots: int, encrypt: bool) -> None:
 
 
 class Echo(asyncio.Protocol):
-    """Frames with a length. Writes are collected as in the framework: until the event loop has done everything else, or
-    enough messages wait."""
+    """Length-prefixed frames. As in the framework, writes wait until the event loop is idle or a batch is full."""
 
     def __init__(self, received: Callable[[Echo, bytes], None]) -> None:
         self.received = received
@@ -215,57 +217,57 @@ async def xoscar_caller(address: str) -> Call:
     return lambda: actor.echo(PAYLOAD)
 
 
-# Measures
+# Measurements
 
 
 def worker(
     url: str, name: str, slots: int, encrypt: bool = False
 ) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
-    """The process of a worker."""
-    return child([HERE / "app.py", "--worker", url, name, slots, int(encrypt)])
+    """Start the process of a worker."""
+    return child([SCRIPT, "--worker", url, name, slots, int(encrypt)])
 
 
 def join(process: subprocess.Popen[str]) -> float:
     """Let a worker join, and return how many seconds it took until all slots had owners."""
-    answer(process)
-    order(process, None)
-    seconds: float = answer(process)["seconds"]
+    receive(process)
+    send(process, None)
+    seconds: float = receive(process)["seconds"]
     return seconds
 
 
 async def latency(call: Call, count: int) -> float:
-    """The p50 of calls one at a time, in µs."""
+    """Return the p50 of single calls, in µs."""
     times = []
     for _ in range(count):
-        begun = time.perf_counter()
+        start = time.perf_counter()
         await call()
-        times.append(time.perf_counter() - begun)
+        times.append(time.perf_counter() - start)
     return statistics.median(times) * 1e6
 
 
 async def in_turns(first: Call, second: Call, count: int) -> tuple[float, float]:
-    """The p50 of two calls that take turns, in µs."""
+    """Return the p50 of two calls that take turns, in µs."""
     times: tuple[list[float], list[float]] = ([], [])
     for _ in range(count):
-        for call, found in zip((first, second), times, strict=True):
-            found.append(await latency(call, 1))
+        for call, samples in zip((first, second), times, strict=True):
+            samples.append(await latency(call, 1))
     return statistics.median(times[0]), statistics.median(times[1])
 
 
 async def throughput(call: Call, count: int) -> float:
-    """Calls per second with many outstanding."""
+    """Return the calls per second with many outstanding."""
 
     async def many() -> None:
         for _ in range(count // OUTSTANDING):
             await call()
 
-    begun = time.perf_counter()
+    start = time.perf_counter()
     await asyncio.gather(*(many() for _ in range(OUTSTANDING)))
-    return count / (time.perf_counter() - begun)
+    return count / (time.perf_counter() - start)
 
 
-async def measured(call: Call, server: int, count: int) -> dict[str, float]:
-    """One turn of one way to call a process, with so many calls."""
+async def measure_calls(call: Call, server: int, count: int) -> dict[str, float]:
+    """Measure the latency, the rate and the processor time of calls to the process ``server``."""
 
     def used() -> float:
         return processor_seconds(os.getpid()) + processor_seconds(server)
@@ -278,50 +280,50 @@ async def measured(call: Call, server: int, count: int) -> dict[str, float]:
 
 
 async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
-    """Each way in turns, so that a busy moment meets all of them."""
-    app, Bench = app_of(SLOTS[0])
-    found: dict[str, list[dict[str, float]]] = {}
+    """Measure each kind of call. They take turns, so that a busy moment affects all of them."""
+    app, Bench = make_app(SLOTS[0])
+    results: dict[str, list[dict[str, float]]] = {}
     async with contextlib.AsyncExitStack() as stack:
         process = stack.enter_context(worker(url, "w1", SLOTS[0]))
-        echo = stack.enter_context(child([HERE / "app.py", "--echo"]))
+        echo = stack.enter_context(child([SCRIPT, "--echo"]))
         join(process)
         running = await stack.enter_async_context(app.connect(url))
         reference = Bench.at("key", timeout=60.0)
-        ways: dict[str, tuple[Call, int]] = {
-            "echo": (await echo_caller(answer(echo)), echo.pid),
+        kinds: dict[str, tuple[Call, int]] = {
+            "echo": (await echo_caller(receive(echo)), echo.pid),
             "quorate.app": (lambda: reference.echo(PAYLOAD), process.pid),
         }
         if importlib.util.find_spec("cryptography") is not None:
-            encrypted, EncryptedBench = app_of(SLOTS[0], encrypt=True)
+            encrypted, EncryptedBench = make_app(SLOTS[0], encrypt=True)
             process = stack.enter_context(worker(url, "w1", SLOTS[0], encrypt=True))
             join(process)
             await stack.enter_async_context(encrypted.connect(url))
             over_tls = EncryptedBench.at("key", timeout=60.0)
-            ways["encrypted"] = (lambda: over_tls.echo(PAYLOAD)), process.pid
+            kinds["encrypted"] = (lambda: over_tls.echo(PAYLOAD)), process.pid
         if importlib.util.find_spec("xoscar") is not None:
-            server = stack.enter_context(child([HERE / "app.py", "--xoscar"]))
-            ways["xoscar"] = await xoscar_caller(answer(server)), server.pid
+            server = stack.enter_context(child([SCRIPT, "--xoscar"]))
+            kinds["xoscar"] = await xoscar_caller(receive(server)), server.pid
         if importlib.util.find_spec("grpc") is not None:
-            server = stack.enter_context(child([HERE / "app.py", "--grpc"]))
-            ways["grpc.aio"] = await stack.enter_async_context(grpc_caller(answer(server))), server.pid
+            server = stack.enter_context(child([SCRIPT, "--grpc"]))
+            kinds["grpc.aio"] = await stack.enter_async_context(grpc_caller(receive(server))), server.pid
         for _ in range(rounds):
-            for name, (call, pid) in ways.items():
+            for name, (call, pid) in kinds.items():
                 count = 25_600 if name in ("echo", "quorate.app", "encrypted") else 2_560  # the others are slower
-                found.setdefault(name, []).append(await measured(call, pid, count))
+                results.setdefault(name, []).append(await measure_calls(call, pid, count))
             put, add = await in_turns(lambda: running.client.put("bench", PAYLOAD), reference.add, 300)
-            found.setdefault("state", []).append({"put_us": put, "add_us": add})
-    return found
+            results.setdefault("state", []).append({"put_us": put, "add_us": add})
+    return results
 
 
 async def take_turns(url: str) -> None:
     """Measure the calls of this build once for each line of input."""
-    app, Bench = app_of(SLOTS[0])
+    app, Bench = make_app(SLOTS[0])
     with worker(url, "w1", SLOTS[0]) as process:
         join(process)
         async with app.connect(url):
             plain, once = Bench.at("plain", timeout=60.0), Bench.at("once", timeout=60.0)
             while await asyncio.to_thread(sys.stdin.readline):
-                echo = await measured(lambda: plain.echo(PAYLOAD), process.pid, 12_800)
+                echo = await measure_calls(lambda: plain.echo(PAYLOAD), process.pid, 12_800)
                 add, add_once = await in_turns(plain.add, once.add_once, 100)
                 times = {
                     "call, p50": echo["p50_us"], f"call, {OUTSTANDING} outstanding": 1e6 / echo["per_second"],
@@ -337,12 +339,12 @@ def compare(python: str, rounds: int) -> str:
     after: list[dict[str, float]] = []
     with (
         ProcessCluster(3) as cluster,
-        child([HERE / "app.py", "--turns", f"{cluster.url}/before"], python=python) as other,
-        child([HERE / "app.py", "--turns", f"{cluster.url}/after"]) as this,
+        child([SCRIPT, "--turns", f"{cluster.url}/before"], python=python) as other,
+        child([SCRIPT, "--turns", f"{cluster.url}/after"]) as this,
     ):
         for process, turns in [(other, before), (this, after)] * rounds:
-            order(process, None)
-            turns.append(answer(process))
+            send(process, None)
+            turns.append(receive(process))
     rows = [
         [
             name,
@@ -355,25 +357,25 @@ def compare(python: str, rounds: int) -> str:
 
 
 async def moves(url: str, slots: int) -> dict[str, float]:
-    """What callers of two keys notice when a worker joins, and when the owner of one of them is killed."""
-    app, Bench = app_of(slots)
+    """Measure the longest calls when a worker joins, and when it is killed."""
+    app, Bench = make_app(slots)
     async with contextlib.AsyncExitStack() as stack:
         claimed = join(stack.enter_context(worker(url, "w1", slots)))
         second = stack.enter_context(worker(url, "w2", slots))
         running = await stack.enter_async_context(app.connect(url))
         client, table = running.client, running.watcher.table
-        begun = time.perf_counter()
+        start = time.perf_counter()
         await asyncio.gather(*(client.put(f"plain/{slot}", b"w1") for slot in range(slots)))
-        found = {"claim_s": claimed, "puts_s": time.perf_counter() - begun}
-        found["put_us"] = await latency(lambda: client.put("bench", PAYLOAD), 20 if DISTANCE in os.environ else 300)
+        results = {"claim_s": claimed, "puts_s": time.perf_counter() - start}
+        results["put_us"] = await latency(lambda: client.put("bench", PAYLOAD), 20 if DISTANCE in os.environ else 300)
         longest: dict[str, float] = {}
         is_over = False
 
         async def watch(key: str) -> None:
             while not is_over:
-                begun = time.perf_counter()
+                start = time.perf_counter()
                 await Bench.at(key, timeout=60.0).echo(b"")
-                longest[key] = max(longest.get(key, 0.0), time.perf_counter() - begun)
+                longest[key] = max(longest.get(key, 0.0), time.perf_counter() - start)
                 await asyncio.sleep(0.001)
 
         keys = [f"key-{number}" for number in range(16)]
@@ -384,15 +386,15 @@ async def moves(url: str, slots: int) -> dict[str, float]:
             return "" if claim is None else claim.worker
 
         await asyncio.sleep(CALM_SECONDS)
-        found["calm_gap_us"] = statistics.median(longest.values()) * 1e6
+        results["calm_gap_us"] = statistics.median(longest.values()) * 1e6
         longest.clear()
         joining = asyncio.get_running_loop().run_in_executor(None, join, second)
         while sum(claim.worker == "w2" for claim in table.claims["Bench"].values()) < slots // 2:
             await running.watcher.change(0.1)
         await joining
         moved = [key for key in keys if owner(key) == "w2"]
-        found["moved_gap_us"] = statistics.median(longest[key] for key in moved) * 1e6
-        found["unmoved_gap_us"] = statistics.median(longest[key] for key in keys if key not in moved) * 1e6
+        results["moved_gap_us"] = statistics.median(longest[key] for key in moved) * 1e6
+        results["unmoved_gap_us"] = statistics.median(longest[key] for key in keys if key not in moved) * 1e6
         longest.clear()
         second.kill()
         while any(claim.worker == "w2" for claim in table.claims["Bench"].values()) or len(
@@ -403,13 +405,13 @@ async def moves(url: str, slots: int) -> dict[str, float]:
             await asyncio.gather(*(Bench.at(key).echo(b"") for key in keys))
         is_over = True
         await asyncio.gather(*watching)
-        found["killed_gap_us"] = statistics.median(longest[key] for key in moved) * 1e6
-    return found
+        results["killed_gap_us"] = statistics.median(longest[key] for key in moved) * 1e6
+    return results
 
 
 async def restart(url: str) -> dict[str, float]:
-    """What callers notice while three times four workers are restarted, four at a time."""
-    app, Bench = app_of(SLOTS[0])
+    """Measure calls during a rolling restart of twelve workers, four at a time."""
+    app, Bench = make_app(SLOTS[0])
     loop = asyncio.get_running_loop()
 
     def start(at: int) -> contextlib.ExitStack:
@@ -425,9 +427,9 @@ async def restart(url: str) -> dict[str, float]:
 
     async def ask(key: str) -> None:
         while not is_over:
-            begun = time.perf_counter()
+            start = time.perf_counter()
             await Bench.at(key, timeout=60.0).echo(b"")  # an error ends the benchmark
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - start)
             await asyncio.sleep(0.001)
 
     try:
@@ -446,8 +448,8 @@ async def restart(url: str) -> dict[str, float]:
 
 
 async def memory(url: str, keys: int) -> dict[str, float]:
-    """What active keys take in a worker."""
-    app, Bench = app_of(64)
+    """Measure the memory of active keys in a worker."""
+    app, Bench = make_app(64)
     with worker(url, "w1", 64) as process:
         join(process)
         async with app.connect(url):
@@ -459,12 +461,12 @@ async def memory(url: str, keys: int) -> dict[str, float]:
 
 
 def ratio(rows: list[dict[str, float]], name: str, others: list[dict[str, float]], other: str = "") -> str:
-    """The median of the ratios of each round."""
+    """Return the median of the ratios of the rounds."""
     return f"{statistics.median(row[name] / peer[other or name] for row, peer in zip(rows, others, strict=True)):.2f}×"
 
 
 def report_moves(moves: dict[int, dict[str, float]]) -> Iterator[str]:
-    """A sentence for each number of slots."""
+    """Yield a paragraph for each number of slots."""
     for slots, move in moves.items():
         put = move["put_us"]
         yield (
@@ -475,14 +477,14 @@ def report_moves(moves: dict[int, dict[str, float]]) -> Iterator[str]:
         )
 
 
-def report(found: dict[str, Any]) -> str:
-    """The results in Markdown."""
-    echo, state = found["calls"]["echo"], found["calls"]["state"]
+def report(results: dict[str, Any]) -> str:
+    """Return the results in Markdown."""
+    echo, state = results["calls"]["echo"], results["calls"]["state"]
     rows = [
-        [name, f"{statistics.median(row['p50_us'] for row in each):.0f}", ratio(each, "p50_us", echo),
-         f"{statistics.median(row['per_second'] for row in each):,.0f}", ratio(each, "per_second", echo),
-         f"{statistics.median(row['used_us'] for row in each):.1f}", ratio(each, "used_us", echo)]
-        for name, each in found["calls"].items() if name != "state"
+        [name, f"{statistics.median(row['p50_us'] for row in rounds):.0f}", ratio(rounds, "p50_us", echo),
+         f"{statistics.median(row['per_second'] for row in rounds):,.0f}", ratio(rounds, "per_second", echo),
+         f"{statistics.median(row['used_us'] for row in rounds):.1f}", ratio(rounds, "used_us", echo)]
+        for name, rounds in results["calls"].items() if name != "state"
     ]  # fmt: skip
     lines = [
         table(
@@ -499,32 +501,34 @@ def report(found: dict[str, Any]) -> str:
         ),
         f"A stored increment takes {ratio(state, 'add_us', state, 'put_us')} the time of a durable put (p50).",
     ]
-    lines += report_moves(found["moves"])
-    rolling = found["restart"]
+    lines += report_moves(results["moves"])
+    rolling = results["restart"]
     lines.append(
         f"While 3 × 4 workers are restarted, no call of {rolling['calls']} fails, and p99.9 is "
         f"{rolling['p999_us'] / rolling['put_us']:.0f}× a put."
     )
-    lines.append(f"An active key takes {found['memory']['bytes_per_key']:.0f} bytes ({found['memory']['keys']} keys).")
-    return "\n\n".join([found["machine"], *lines])
+    lines.append(
+        f"An active key takes {results['memory']['bytes_per_key']:.0f} bytes ({results['memory']['keys']} keys)."
+    )
+    return "\n\n".join([results["machine"], *lines])
 
 
-async def main(rounds: int, keys: int) -> dict[str, Any]:
-    found: dict[str, Any] = {"machine": machine()}
+async def measure(rounds: int, keys: int) -> dict[str, Any]:
+    results: dict[str, Any] = {"machine": machine()}
     with tempfile.TemporaryDirectory() as folder, ProcessCluster(3, directory=folder) as cluster:
         if DISTANCE in os.environ:
-            found["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
-            return found
-        found["calls"] = await calls(cluster.url, rounds)
-        found["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
-        found["restart"] = await restart(f"{cluster.url}/restart")
-        found["memory"] = await memory(f"{cluster.url}/memory", keys)
-    return found
+            results["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
+            return results
+        results["calls"] = await calls(cluster.url, rounds)
+        results["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
+        results["restart"] = await restart(f"{cluster.url}/restart")
+        results["memory"] = await memory(f"{cluster.url}/memory", keys)
+    return results
 
 
-if __name__ == "__main__":
+def main() -> None:
     if DISTANCE in os.environ:
-        move_away(float(os.environ[DISTANCE]))
+        add_distance(float(os.environ[DISTANCE]))
     if sys.argv[1:2] == ["--worker"]:
         asyncio.run(serve(sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5] == "1"))
     elif sys.argv[1:2] == ["--turns"]:
@@ -538,18 +542,18 @@ if __name__ == "__main__":
     else:
         parser = argparse.ArgumentParser(description=__doc__)
         parser.add_argument("--rounds", type=int, default=5)
-        parser.add_argument("--keys", type=int, default=100_000, help="active keys of the measure of memory")
-        parser.add_argument("--distance", type=float, help="only measure moves, with requests that take so much longer")
+        parser.add_argument("--keys", type=int, default=100_000, help="active keys when measuring memory")
+        parser.add_argument("--distance", type=float, help="only measure moves, and add these seconds to each request")
         parser.add_argument("--json", action="store_true")
-        parser.add_argument("--before", metavar="PYTHON", help="only measure calls, beside another build")
+        parser.add_argument("--before", metavar="PYTHON", help="only measure calls, next to another build")
         options = parser.parse_args()
         if options.before:
             print(compare(options.before, options.rounds))
-            sys.exit()
+            return
         if options.distance is not None:
             os.environ[DISTANCE] = str(options.distance)
-            move_away(options.distance)
-        results = asyncio.run(main(options.rounds, options.keys))
+            add_distance(options.distance)
+        results = asyncio.run(measure(options.rounds, options.keys))
         if options.json:
             print(json.dumps(results))
         elif options.distance is not None:

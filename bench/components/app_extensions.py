@@ -1,4 +1,4 @@
-"""What extensions add to the cheapest call of a component: `python bench/app_extensions.py`.
+"""The cost that extensions add to the cheapest call of a component: `python bench/app_extensions.py`.
 
 Each variant is a process with a caller and a worker, which talk through a socket. The processes take short turns, and
 the result is the median ratio of their processor times, so the machine need not be quiet.
@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import contextlib
 import statistics
-import subprocess
 import sys
 import time
 from fractions import Fraction
@@ -20,12 +19,13 @@ from typing import Any
 
 import quorate.aio
 import quorate.app as q
+from common.processes import BENCH, child, receive, send
 
 VARIANTS = ("plain", "unused", "metrics", "middleware")
 """In "unused", the app declares a codec, an error and a lifespan that the call does not need."""
 OUTSTANDING = 64
 CALLS = 5 * OUTSTANDING
-"""In one turn."""
+"""The calls in one turn."""
 
 app = q.App("bench")
 
@@ -64,8 +64,8 @@ async def make_calls(variant: str) -> None:
 
 
 def take_turn(process: Any) -> float:
-    print(file=process.stdin, flush=True)
-    return float(process.stdout.readline())
+    send(process, None)
+    return float(receive(process))
 
 
 def main() -> None:
@@ -83,18 +83,11 @@ def main() -> None:
     runs = [(variant, sys.executable, variant) for variant in options.variants]
     runs += [("before", options.before, "plain")] if options.before else []
     with contextlib.ExitStack() as stack:
-        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        processes = [
-            stack.enter_context(subprocess.Popen([python, __file__, "--child", variant], **pipes))
-            for _, python, variant in runs
-        ]
+        script = BENCH / "app_extensions.py"
+        processes = [stack.enter_context(child([script, "--child", variant], python)) for _, python, variant in runs]
         rounds = [list(map(take_turn, processes)) for _ in range(options.rounds)]
     print("| variant | processor time of a call | ratio |\n|---|---:|---:|")
     for index, (name, _, _) in enumerate(runs):
         seconds = statistics.median(times[index] for times in rounds)
         ratio = statistics.median(times[index] / times[0] for times in rounds)
         print(f"| {name} | {seconds * 1e6:.1f} µs | {ratio:.3f} |")
-
-
-if __name__ == "__main__":
-    main()

@@ -6,8 +6,8 @@ growth  Two apps side by side, one with --keys keys and a fifth as many reminder
         call goes to a key that is not active. A takeover lasts from the start of `app.run()` until each slot has stored
         a call.
 
-It starts PostgreSQL with its default settings, fsync included. Prints Markdown, or with --json one object. Ratios
-count; on a busy machine, look at the processor time, which includes that of PostgreSQL.
+It starts PostgreSQL with its default settings, fsync included. On a busy machine, look at the processor time, which
+includes that of PostgreSQL. Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from typing import Any, Final
 import asyncpg
 
 import quorate.app as q
-from beside import answer, child, machine, processor_seconds, resident_bytes, table
+from common.output import machine, table
+from common.processes import BENCH, child, processor_seconds, receive, resident_bytes
 from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
@@ -37,6 +38,7 @@ from quorate.app.state.binding import open_catalog
 from quorate.app.state.store import Row
 from quorate.testing import PostgresServer, ProcessCluster
 
+SCRIPT: Final = BENCH / "app_stores.py"
 SLOTS: Final = 256
 CALLERS: Final = 256
 CONNECTIONS: Final = 16
@@ -118,8 +120,8 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
             stack.push_async_callback(connection.close)
             idle.append(await connection.prepare(UPDATE))
         url = stack.enter_context(ProcessCluster()).url
-        worker = stack.enter_context(child([__file__, "--serve", url, postgres.store_url()]))
-        answer(worker)
+        worker = stack.enter_context(child([SCRIPT, "--serve", url, postgres.store_url()]))
+        receive(worker)
         (local, call_local), (remote, call_remote) = make_app("local"), make_app("remote")
         await stack.enter_async_context(local.run(url, store=postgres.store_url()))
         await stack.enter_async_context(remote.connect(url))
@@ -186,8 +188,8 @@ def measure_growth(postgres: PostgresServer, rounds: int, keys: int) -> Figures:
         postgres.sql("VACUUM ANALYZE", "CHECKPOINT")  # or else they would run during some of the rounds
         for _ in range(rounds):
             for cluster, store, count in apps:
-                with child([__file__, "--take-over", cluster.url, store, count]) as worker:
-                    figures = answer(worker) | {"node MB": resident_bytes(cluster.pid(cluster.leader())) / 1e6}
+                with child([SCRIPT, "--take-over", cluster.url, store, count]) as worker:
+                    figures = receive(worker) | {"node MB": resident_bytes(cluster.pid(cluster.leader())) / 1e6}
                 samples.add(f"{count:,} keys, {count // 5:,} reminders", figures)
     return samples.medians()
 
@@ -228,7 +230,3 @@ def main() -> None:
         print(json.dumps({"machine": where, **results}))
     else:
         print(where, *(show(name, figures) for name, figures in results.items()), sep="\n\n")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""What a page of the console costs with a thousand keys and with a million, and what watching costs a worker.
+"""The cost of the console: its pages with a thousand keys and with a million, and its meter in a worker.
 
     python bench/console.py [--keys N]
 
@@ -14,12 +14,12 @@ import statistics
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import httpx
 
 import quorate
 import quorate.app as q
+from common.processes import BENCH
 from quorate.app.hosting.traffic import Meter
 from quorate.app.model.slots import slot_of
 from quorate.cli.console import console_beside
@@ -47,8 +47,8 @@ async def hourly() -> None:
 def start(stack: contextlib.ExitStack, keys: int) -> httpx.Client:
     """Start a node, a worker and a console, and return a client of the console."""
     url = stack.enter_context(ProcessCluster(1, durability="memory")).url
-    command = [sys.executable, "-m", "quorate", "app", "run", "console:app", f"--url={url}"]
-    stack.callback(stack.enter_context(subprocess.Popen(command, cwd=Path(__file__).parent)).kill)
+    command = [sys.executable, "-m", "quorate", "app", "run", "components.console:app", f"--url={url}"]
+    stack.callback(stack.enter_context(subprocess.Popen(command, cwd=BENCH)).kill)
     with app.connect_sync(url) as running:
         running.call(Cart.at("", timeout=60).nothing())
     link = stack.enter_context(console_beside(url))
@@ -91,7 +91,3 @@ def main() -> None:
             few, many = (statistics.median(times).total_seconds() * 1000 for times in zip(*rounds, strict=True))
             print(f"{page:45}{few:10.1f}{many:10.1f}{many / few:7.2f}")
     asyncio.run(measure_meter())
-
-
-if __name__ == "__main__":
-    main()

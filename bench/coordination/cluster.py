@@ -1,69 +1,42 @@
-"""Durable puts and linearizable reads of three nodes, beside the floor of the same run: `python bench/cluster.py`.
+"""Durable puts and linearizable reads of three nodes, next to the floor: `python bench/cluster.py`.
 
-This process embeds the leader; the two followers are processes of their own. With --remote all three nodes are, and
-this process is a client over sockets; with --session its puts go exactly once, in order. The native rows are asked
-without Python (client/load.pxi), outside of a session. All nodes keep their data in one folder, as the floor does
-(`bench/floor.c`, compiled here), so that the ratio says what the library costs and not what the disk is like. Rounds
-of the floor and of the cluster take turns. Prints Markdown, or with --json one object.
+By default, this process embeds the leader, and the followers are separate processes. With --remote, it is a client over
+sockets. The rows "without Python" come from a native load generator (client/load.pxi), outside of a session.
+
+The nodes and the floor take turns and write to the same folder, so their ratio shows the cost of the library rather
+than the speed of the disk. Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
-import shutil
-import socket
-import subprocess
 import sys
 import tempfile
 import time
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import ExitStack
 from typing import Any
 
-from beside import machine
+from common.floor import Floor, describe_floor
+from common.nodes import LEADER, free_addresses, numbered, start_nodes
+from common.output import machine
+from common.workloads import median_round, quantiles, time_calls
 from quorate.client._client import NativeClient, load
-from quorate.config import RaftConfig
 from quorate.engine import messages
 from quorate.node.node import NativeNode
 from quorate.store import commands
 
 Propose = Callable[..., Any]
-EAGER = RaftConfig(heartbeat_ms=50, election_timeout_min_ms=100, election_timeout_max_ms=140)
-PATIENT = RaftConfig(heartbeat_ms=50, election_timeout_min_ms=2000, election_timeout_max_ms=4000)
-"""The followers let this process lead."""
-
-
-def free_ports(count: int) -> list[int]:
-    made = [socket.socket() for _ in range(count)]
-    for each in made:
-        each.bind(("127.0.0.1", 0))
-    ports = [each.getsockname()[1] for each in made]
-    for each in made:
-        each.close()
-    return ports
-
-
-def follow(id: int, members: dict[int, tuple[str, str]], folder: str, *, lead: bool) -> None:
-    """A follower, or the leader that a client measures, until its standard input ends."""
-    config = EAGER if lead else PATIENT
-    with NativeNode(members[id][0], id, members, data_dir=f"{folder}/{id}", config=config):
-        sys.stdin.read()
-
-
-def quantiles(times: list[float]) -> dict[str, float]:
-    times.sort()
-    return {"p50_us": times[len(times) // 2] * 1e6, "p99_us": times[int((len(times) - 1) * 0.99)] * 1e6}
 
 
 def puts(propose: Propose, window: int, count: int, size: int) -> dict[str, float]:
-    """Keeps ``window`` puts on their way, from one thread; each is timed from its call to its result."""
+    """Keep ``window`` puts outstanding from one thread, and time each from its call to its result."""
     value = bytes(size)
     waiting: deque[tuple[float, Any]] = deque()
     times = []
-    begin = time.perf_counter()
+    start = time.perf_counter()
     for number in range(count):
         if len(waiting) == window:
             sent, pending = waiting.popleft()
@@ -73,20 +46,11 @@ def puts(propose: Propose, window: int, count: int, size: int) -> dict[str, floa
     for sent, pending in waiting:
         pending.wait()
         times.append(time.perf_counter() - sent)
-    return {"rate": count / (time.perf_counter() - begin), **quantiles(times)}
-
-
-def reads(read: Callable[[], Any], count: int) -> dict[str, float]:
-    times = []
-    for _ in range(count):
-        begin = time.perf_counter()
-        read()
-        times.append(time.perf_counter() - begin)
-    return quantiles(times)
+    return {"rate": count / (time.perf_counter() - start), **quantiles(times)}
 
 
 def measure(
-    engine: Any, propose: Propose, read: Callable[[], Any], floor: str, folder: str, options: argparse.Namespace
+    engine: Any, propose: Propose, read: Callable[[], Any], floor: Floor, options: argparse.Namespace
 ) -> dict[str, Any]:
     where = machine()
     puts(propose, 64, 2000, 90)
@@ -94,36 +58,32 @@ def measure(
     rows = []
     for window in options.window:
         count = options.count * min(window, 64)
-        ours, natives, theirs = [], [], []
+        from_python, native, floors = [], [], []
         for _ in range(options.rounds):
-            said = subprocess.run(
-                [floor, str(window), str(count), "128", folder], check=True, capture_output=True, text=True
-            )
-            theirs.append(json.loads(said.stdout))
-            ours.append(puts(propose, window, count, 90))
-            natives.append(load(engine, encoded, count=count, window=window, timeout=30.0))
-        middle = options.rounds // 2
+            floors.append(floor.run(window, count))
+            from_python.append(puts(propose, window, count, 90))
+            native.append(load(engine, encoded, count=count, window=window, timeout=30.0))
         rows.append(
             {
                 "window": window,
-                "put": sorted(ours, key=lambda row: row["p50_us"])[middle],
-                "native": sorted(natives, key=lambda row: row["rate"])[middle],
-                "native_floor": sorted(theirs, key=lambda row: row["rate"])[middle],
-                "floor": sorted(theirs, key=lambda row: row["p50_us"])[middle],
+                "put": median_round(from_python, "p50_us"),
+                "native": median_round(native, "rate"),
+                "native_floor": median_round(floors, "rate"),
+                "floor": median_round(floors, "p50_us"),
             }
         )
     return {
         "machine": where,
         "puts": rows,
-        "linearizable_read": reads(read, options.count),
+        "linearizable_read": quantiles(time_calls(lambda _: read(), options.count)),
     }
 
 
-def shown(result: dict[str, Any]) -> str:
+def render(result: dict[str, Any]) -> str:
     lines = [
         result["machine"],
         "",
-        "| puts under way | put p50 / p99, µs | floor p50 / p99, µs | ratio of p50 | puts/s | floor/s |",
+        "| outstanding puts | put p50 / p99, µs | floor p50 / p99, µs | ratio of p50 | puts/s | floor/s |",
         "|---|---|---|---|---|---|",
     ]
     for row in result["puts"]:
@@ -134,7 +94,7 @@ def shown(result: dict[str, Any]) -> str:
         )
     lines += [
         "",
-        "| native, under way | put p50 / p99, µs | puts/s | floor/s | share of the floor | failed |",
+        "| without Python, outstanding | put p50 / p99, µs | puts/s | floor/s | share of the floor | failed |",
         "|---|---|---|---|---|---|",
     ]
     for row in result["puts"]:
@@ -144,52 +104,32 @@ def shown(result: dict[str, Any]) -> str:
             f"| {row['window']} | {native['p50_us']:.0f} / {native['p99_us']:.0f} | {native['rate']:,.0f} "
             f"| {floor['rate']:,.0f} | {native['rate'] / floor['rate']:.0%} | {failed} of {native['asked']} |"
         )
-    read, last = result["linearizable_read"], result["puts"][0]["floor"]
+    read = result["linearizable_read"]
     lines += [
         "",
         f"linearizable read: p50 {read['p50_us']:.0f} µs, p99 {read['p99_us']:.0f} µs; "
-        f"fdatasync alone: p50 {last['sync_p50_us']} µs, p99 {last['sync_p99_us']} µs; "
-        f"loopback round trip alone: p50 {last['echo_p50_us']} µs",
+        + describe_floor(result["puts"][0]["floor"]),
     ]
     return "\n".join(lines)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--count", type=int, default=1000, help="puts one at a time in each round")
+    parser.add_argument("--count", type=int, default=1000, help="single puts in each round")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--window", type=int, nargs="+", default=[1, 64, 1024])
     parser.add_argument("--dir", default=None, help="where the nodes and the floor write (default: a new folder here)")
     parser.add_argument("--remote", action="store_true", help="measure a client over sockets")
-    parser.add_argument("--session", action="store_true", help="puts go through a session, exactly once and in order")
+    parser.add_argument("--session", action="store_true", help="put through a session, exactly once and in order")
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--follow", nargs=3, metavar=("ID", "MEMBERS", "DIR"), help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.follow:
-        id, members, folder = options.follow
-        table = {each[0]: (each[1], each[2]) for each in json.loads(members)}
-        follow(int(id), table, folder, lead=options.remote and id == "1")
-        return
-    folder = tempfile.mkdtemp(prefix="bench-cluster-", dir=options.dir or ".")
-    followers: list[subprocess.Popen[str]] = []
-    try:
-        floor = f"{folder}/floor"
-        source = Path(__file__).with_name("floor.c")
-        subprocess.run([os.environ.get("CC", "cc").split()[-1], "-O2", "-o", floor, source, "-lpthread"], check=True)
-        members = {id: ("abc"[id - 1], f"127.0.0.1:{port}") for id, port in enumerate(free_ports(3), 1)}
-        rows = json.dumps([[id, *members[id]] for id in members])
-        mode = ["--remote"] if options.remote else []
-        followers += [
-            subprocess.Popen(
-                [sys.executable, __file__, *mode, "--follow", str(id), rows, folder], stdin=subprocess.PIPE, text=True
-            )
-            for id in members
-            if options.remote or id != 1
-        ]
+    with tempfile.TemporaryDirectory(prefix="bench-cluster-", dir=options.dir or ".") as folder, ExitStack() as stack:
+        floor, addresses = Floor(folder), free_addresses()
+        start_nodes(stack, addresses, folder, leader=LEADER if options.remote else None)
         engine: Any = (
-            NativeClient([address for _, address in members.values()])
+            NativeClient(list(addresses.values()))
             if options.remote
-            else NativeNode("a", 1, members, data_dir=f"{folder}/1", config=EAGER)
+            else NativeNode("a", 1, numbered(addresses), data_dir=f"{folder}/1", config=LEADER)
         )
         with engine:
             if options.remote:
@@ -201,27 +141,17 @@ def main() -> None:
                 client_session = engine.client_session(10.0)
                 client_session.opening.wait(30.0)
                 propose = client_session.submit
-            question = messages.key_query(b"key-1")
+            query = messages.key_query(b"key-1")
 
             def read() -> None:
                 if options.remote:
-                    engine.ask(messages.Kind.QUERY, question, 5.0).wait()
+                    engine.ask(messages.Kind.QUERY, query, 5.0).wait()
                 else:
                     engine.barrier()
                     engine.reader.get("key-1")
 
-            result = measure(engine, propose, read, floor, folder, options)
+            result = measure(engine, propose, read, floor, options)
             status = engine.status()
             if status.get("leader_changes", status["connections"].get("leader_changes")) != 1:
-                print("the leader changed meanwhile: the machine is too busy for this to count", file=sys.stderr)
-        print(json.dumps(result, indent=1) if options.json else shown(result))
-    finally:
-        for each in followers:
-            assert each.stdin is not None
-            each.stdin.close()
-            each.wait(20)
-        shutil.rmtree(folder)
-
-
-if __name__ == "__main__":
-    main()
+                print("warning: the leader changed during the run, so the machine is too busy", file=sys.stderr)
+    print(json.dumps(result, indent=1) if options.json else render(result))

@@ -1,5 +1,6 @@
-"""What reading a setting and picking an instance cost, and what many services cost a client that does not ask for them:
-python bench/services.py
+"""The cost of reading a setting and of picking a service instance: `python bench/services.py`.
+
+Also measures whether many registered services slow down a client that does not use them.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any
 import msgspec
 
 import quorate
+from common.processes import resident_bytes
+from common.workloads import time_calls
 from quorate.services.instance import Instance, encoded, prefix_of
 from quorate.testing import ProcessCluster
 
@@ -26,13 +29,13 @@ class Settings(msgspec.Struct):
 
 
 def nanoseconds(statement: str, **names: Any) -> float:
-    """CPU time of one execution, the best of many short rounds."""
+    """Return the processor time of one execution, from the best of many short rounds."""
     count = 10_000
     return min(timeit.repeat(statement, globals=names, number=count, repeat=100, timer=time.thread_time)) / count * 1e9
 
 
-def reading(client: quorate.Client) -> None:
-    """Reading a setting beside a look-up in a dictionary."""
+def measure_settings(client: quorate.Client) -> None:
+    """Compare reading a setting with a dictionary look-up."""
     client.put("config/rate", b"100")
     with client.mapping("config/") as plain, client.mapping("config/", type=Settings) as typed:
         lookup = nanoseconds("d['rate']", d={"rate": 100})
@@ -43,25 +46,13 @@ def reading(client: quorate.Client) -> None:
 
 
 def median_us(call: Callable[[], object], count: int = 1000) -> float:
-    """The median time of a call."""
-    times = []
-    for _ in range(count):
-        begin = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - begin)
-    return statistics.median(times) * 1e6
+    return statistics.median(time_calls(lambda _: call(), count)) * 1e6
 
 
-def memory_mib() -> float:
-    """What this process has in memory."""
-    with open("/proc/self/statm", encoding="ascii") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
+def compare_calls(full: quorate.Client, empty: quorate.Client) -> None:
+    """Compare plain calls in a cluster with services and in one without. They take turns, so both see the same load.
 
-
-def compared(full: quorate.Client, empty: quorate.Client) -> None:
-    """The calls of clients that ask for no service, in turns, so that both see the same load of the machine.
-
-    The first quartile, because other programs only make calls longer.
+    The figure is the first quartile, because other programs can only make a call slower.
     """
     calls: dict[str, Callable[[quorate.Client], object]] = {
         "put": lambda client: client.put("k", b"v"),
@@ -71,15 +62,15 @@ def compared(full: quorate.Client, empty: quorate.Client) -> None:
         times: dict[quorate.Client, list[float]] = {full: [], empty: []}
         for number in range(4000):
             for client in (full, empty) if number % 2 else (empty, full):
-                begin = time.perf_counter()
+                start = time.perf_counter()
                 call(client)
-                times[client].append(time.perf_counter() - begin)
-        with_them, without = (statistics.quantiles(found, n=4)[0] * 1e6 for found in times.values())
+                times[client].append(time.perf_counter() - start)
+        with_them, without = (statistics.quantiles(seconds, n=4)[0] * 1e6 for seconds in times.values())
         print(f"  {name}: {with_them:.0f} µs with them, {without:.0f} µs without, ratio {with_them / without:.2f}")
 
 
 def fill(cluster: ProcessCluster, services: int, instances: int) -> list[quorate.Session]:
-    """Register instances as so many processes would, but in a few sessions."""
+    """Register instances as separate processes would, but in a few sessions."""
     pairs = []
     for number in range(instances):
         name = f"service-{number % services}"
@@ -104,16 +95,16 @@ def main() -> None:
         cluster.client() as client,
         other.client() as empty,
     ):
-        reading(client)
+        measure_settings(client)
         sessions = fill(cluster, options.services, options.instances)
-        memory = memory_mib()
+        memory = resident_bytes(os.getpid())
         print(f"{options.instances:,} instances of {options.services:,} services, for a client that asks for none:")
-        compared(client, empty)
-        print(f"  memory: {memory_mib() - memory:.1f} MiB more")
-        client.services.pick("service-0")  # which imports what is needed
-        begin = time.perf_counter()
+        compare_calls(client, empty)
+        print(f"  memory: {(resident_bytes(os.getpid()) - memory) / 2**20:.1f} MiB more")
+        client.services.pick("service-0")  # the first pick also imports modules
+        start = time.perf_counter()
         client.services.pick("service-1")
-        print(f"first pick of a service: {(time.perf_counter() - begin) * 1e3:.1f} ms")
+        print(f"first pick of a service: {(time.perf_counter() - start) * 1e3:.1f} ms")
         for arguments in ("", ", strategy='least_outstanding'", ", key='user:42'"):
             took = nanoseconds(f"pick('service-1'{arguments})", pick=client.services.pick)
             print(f"pick(name{arguments}): {took / 1e3:.2f} µs")
@@ -121,7 +112,3 @@ def main() -> None:
         print(f"discover(), all of them: {median_us(client.services.discover, 5) / 1e3:.0f} ms")
         for session in sessions:
             session.close()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,9 +1,9 @@
-"""What an embedded node does to the event loop of its host: `python bench/host_loop.py`, and part of `gil.py`.
+"""The delay that an embedded node adds to the event loop of its process: `python bench/host_loop.py`.
 
-A process of Python runs an event loop that wants to be woken every millisecond, and notes how late it is. It does so
-alone on the machine; while three nodes elsewhere take 10,000 puts a second; while it embeds the leader of these three;
-and while it embeds the leader and puts so many itself. The second is what the machine's processors cost; the difference
-to it is what embedding costs. Prints Markdown, or with --json one object.
+An event loop sleeps for a millisecond at a time and records how late it wakes. It does so in four setups: alone; while
+three nodes in other processes commit 10,000 puts a second; while it embeds their leader; and while it embeds the leader
+and sends the puts itself. The second setup shows the cost of sharing the processors, and the difference from it is the
+cost of embedding. `gil.py` includes this benchmark. Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from contextlib import ExitStack
 from typing import Any
 
 import quorate
-import quorate.aio
-from beside import answer, child, machine, order, table
-from cluster import free_ports
+from common.nodes import asyncio_client, free_addresses
+from common.output import machine, table
+from common.processes import BENCH, TIMEOUT, child, receive, send
+from common.workloads import p99
 from quorate.client._client import NativeClient, load
 from quorate.store import commands
 
-PATIENCE = 60.0
+SCRIPT = BENCH / "host_loop.py"
 PUTS_PER_SECOND = 10_000
 BURST = 20
 """Puts that are sent together, every two milliseconds."""
@@ -42,77 +43,78 @@ ALONE, ELSEWHERE, EMBEDDED, OWN = (
 async def lateness(seconds: float) -> list[float]:
     late: list[float] = []
     end = time.perf_counter() + seconds
-    while (begin := time.perf_counter()) < end:
+    while (start := time.perf_counter()) < end:
         await asyncio.sleep(0.001)
-        late.append(time.perf_counter() - begin - 0.001)
+        late.append(time.perf_counter() - start - 0.001)
     return late
 
 
-async def putting(client: quorate.aio.Client, until: asyncio.Event) -> int:
-    """Puts of the loop itself, in small bursts, none of which waits for the one before."""
+async def put_in_bursts(node: quorate.Node, stop: asyncio.Event) -> int:
+    """Put from this event loop in small bursts, without waiting for earlier ones. Return the number of puts."""
     waiting: set[asyncio.Task[Any]] = set()
     done, due = 0, time.perf_counter()
-    while not until.is_set():
-        for number in range(BURST):
-            task = asyncio.ensure_future(client.put(f"key-{number}", VALUE))
-            waiting.add(task)
-            task.add_done_callback(waiting.discard)
-        done += BURST
-        due = max(due + BURST / PUTS_PER_SECOND, time.perf_counter() - 0.05)
-        await asyncio.sleep(max(due - time.perf_counter(), 0.0))
-    await asyncio.gather(*waiting)
+    async with asyncio_client(node) as client:
+        while not stop.is_set():
+            for number in range(BURST):
+                task = asyncio.ensure_future(client.put(f"key-{number}", VALUE))
+                waiting.add(task)
+                task.add_done_callback(waiting.discard)
+            done += BURST
+            due = max(due + BURST / PUTS_PER_SECOND, time.perf_counter() - 0.05)
+            await asyncio.sleep(max(due - time.perf_counter(), 0.0))
+        await asyncio.gather(*waiting)
     return done
 
 
-async def watched(seconds: float, node: quorate.Node | None, own: bool) -> dict[str, float]:
-    until = asyncio.Event()
-    begin = time.perf_counter()
+async def measure_loop(seconds: float, node: quorate.Node | None, own: bool) -> dict[str, float]:
+    stop = asyncio.Event()
+    start = time.perf_counter()
     puts = None
     if own:
         assert node is not None
-        puts = asyncio.ensure_future(putting(quorate.aio.Client(node.client()._core), until))
+        puts = asyncio.ensure_future(put_in_bursts(node, stop))
     late = sorted(await lateness(seconds))
-    until.set()
-    rate = await puts / (time.perf_counter() - begin) if puts is not None else 0.0
-    return {"p50": statistics.median(late), "p99": late[int((len(late) - 1) * 0.99)], "max": late[-1], "rate": rate}
+    stop.set()
+    rate = await puts / (time.perf_counter() - start) if puts is not None else 0.0
+    return {"p50": statistics.median(late), "p99": p99(late), "max": late[-1], "rate": rate}
 
 
 def host(members: str, name: str, folder: str) -> None:
-    """The process whose loop is watched; with a name it embeds that member."""
+    """Run the event loop under test. With a name, also embed that member."""
     with ExitStack() as stack:
         node = None
         if name:
             node = stack.enter_context(quorate.Node(name, members=json.loads(members), data_dir=f"{folder}/{name}"))
-            node.wait_ready(PATIENCE)
-            node.client().transfer_leadership(name, timeout=PATIENCE)
+            node.wait_ready(TIMEOUT)
+            node.client().transfer_leadership(name, timeout=TIMEOUT)
         print(json.dumps("ready"), flush=True)
         for line in sys.stdin:
-            asked = json.loads(line)
-            print(json.dumps(asyncio.run(watched(asked["seconds"], node, asked["own"]))), flush=True)
+            request = json.loads(line)
+            print(json.dumps(asyncio.run(measure_loop(request["seconds"], node, request["own"]))), flush=True)
 
 
 def generate(addresses: str) -> None:
-    """10,000 puts a second from outside, asked for without Python, until standard input ends; then says how many."""
+    """Send 10,000 puts a second from native code until the standard input ends. Then print the actual rate."""
     encoded = [commands.put(f"key-{number}", VALUE) for number in range(1000)]
-    ended = threading.Event()
+    input_ended = threading.Event()
 
     def wait_for_end() -> None:
         sys.stdin.read()
-        ended.set()
+        input_ended.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
     with NativeClient(addresses.split(",")) as remote:
-        remote.wait_connected(PATIENCE)
-        load(remote, encoded, count=1000, window=64, timeout=PATIENCE)
+        remote.wait_connected(TIMEOUT)
+        load(remote, encoded, count=1000, window=64, timeout=TIMEOUT)
         print(json.dumps("ready"), flush=True)
-        done, begin = 0, time.perf_counter()
-        due = begin
-        while not ended.is_set():
-            load(remote, encoded, count=BURST, window=BURST, timeout=PATIENCE)
+        done, start = 0, time.perf_counter()
+        due = start
+        while not input_ended.is_set():
+            load(remote, encoded, count=BURST, window=BURST, timeout=TIMEOUT)
             done += BURST
             due = max(due + BURST / PUTS_PER_SECOND, time.perf_counter() - 0.05)
             time.sleep(max(due - time.perf_counter(), 0.0))
-        print(json.dumps(done / (time.perf_counter() - begin)), flush=True)
+        print(json.dumps(done / (time.perf_counter() - start)), flush=True)
 
 
 def follow(members: str, name: str, folder: str) -> None:
@@ -120,42 +122,42 @@ def follow(members: str, name: str, folder: str) -> None:
         sys.stdin.read()
 
 
-def turn(way: str, seconds: float, directory: str | None) -> dict[str, float]:
+def turn(setup: str, seconds: float, directory: str | None) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="bench-loop-", dir=directory or ".") as folder, ExitStack() as stack:
-        members = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
-        said = json.dumps(members)
-        embedded = way in (EMBEDDED, OWN)
-        for name in () if way == ALONE else "bc" if embedded else "abc":
-            stack.enter_context(child([__file__, "--follow", said, name, folder]))
-        watched_one = stack.enter_context(child([__file__, "--host", said, "a" if embedded else "", folder]))
-        answer(watched_one)
+        members = free_addresses()
+        encoded = json.dumps(members)
+        embedded = setup in (EMBEDDED, OWN)
+        for name in () if setup == ALONE else "bc" if embedded else "abc":
+            stack.enter_context(child([SCRIPT, "--follow", encoded, name, folder]))
+        host_process = stack.enter_context(child([SCRIPT, "--host", encoded, "a" if embedded else "", folder]))
+        receive(host_process)
         generator = None
-        if way in (ELSEWHERE, EMBEDDED):
-            generator = stack.enter_context(child([__file__, "--generate", ",".join(members.values())]))
-            answer(generator)
-        order(watched_one, {"seconds": seconds, "own": way == OWN})
-        found: dict[str, float] = answer(watched_one)
+        if setup in (ELSEWHERE, EMBEDDED):
+            generator = stack.enter_context(child([SCRIPT, "--generate", ",".join(members.values())]))
+            receive(generator)
+        send(host_process, {"seconds": seconds, "own": setup == OWN})
+        results: dict[str, float] = receive(host_process)
         if generator is not None:
             assert generator.stdin is not None
             generator.stdin.close()
-            found["rate"] = answer(generator)
-    return found
+            results["rate"] = receive(generator)
+    return results
 
 
 def measure(rounds: int, seconds: float, directory: str | None) -> list[dict[str, Any]]:
-    seen: dict[str, list[dict[str, float]]] = {way: [] for way in (ALONE, ELSEWHERE, EMBEDDED, OWN)}
+    rounds_by_setup: dict[str, list[dict[str, float]]] = {setup: [] for setup in (ALONE, ELSEWHERE, EMBEDDED, OWN)}
     for _ in range(rounds):
-        for way, runs in seen.items():
-            runs.append(turn(way, seconds, directory))
+        for setup, runs in rounds_by_setup.items():
+            runs.append(turn(setup, seconds, directory))
     return [
-        {"way": way, **{name: statistics.median(run[name] for run in runs) for name in runs[0]}}
-        for way, runs in seen.items()
+        {"way": setup, **{name: statistics.median(run[name] for run in runs) for name in runs[0]}}
+        for setup, runs in rounds_by_setup.items()
     ]
 
 
-def shown(rows: list[dict[str, Any]]) -> str:
-    by = {row["way"]: row for row in rows}
-    base = by[ELSEWHERE]["p99"]
+def render(rows: list[dict[str, Any]]) -> str:
+    by_setup = {row["way"]: row for row in rows}
+    base = by_setup[ELSEWHERE]["p99"]
     body = []
     for row in rows:
         added = f"{(row['p99'] - base) * 1e3:+.2f}" if row["way"] in (EMBEDDED, OWN) else ""
@@ -173,7 +175,7 @@ def shown(rows: list[dict[str, Any]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each kind in each round")
+    parser.add_argument("--seconds", type=float, default=3.0, help="length of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--dir", default=None, help="where the nodes write (default: a new folder here)")
     parser.add_argument("--json", action="store_true")
@@ -189,8 +191,4 @@ def main() -> None:
     else:
         where = machine()
         rows = measure(options.rounds, options.seconds, options.dir)
-        print(json.dumps({"machine": where, "rows": rows}) if options.json else f"{where}\n\n{shown(rows)}")
-
-
-if __name__ == "__main__":
-    main()
+        print(json.dumps({"machine": where, "rows": rows}) if options.json else f"{where}\n\n{render(rows)}")

@@ -1,7 +1,7 @@
 """Puts during backups of a running cluster: `python bench/backup.py`.
 
-Three nodes with a secret (`quorate serve`) and a million keys. One client puts one small value after the other: alone,
-and while `quorate snapshot save` transfers its file. Prints Markdown, or with --json one object.
+Runs three nodes with a secret and a million keys. One client puts one small value at a time: first alone, and then
+while `quorate snapshot save` transfers its file. Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
@@ -18,11 +18,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from beside import machine, table
+from common.nodes import ServedCluster, run_quorate
+from common.output import machine, table
 from quorate import Client
-from tls import Nodes
 
-QUORATE = [sys.executable, "-m", "quorate"]
 BATCH = 10_000
 
 
@@ -36,15 +35,15 @@ def puts(client: Client, is_done: Callable[[], bool]) -> list[float]:
     return times
 
 
-def one_round(nodes: Nodes, key: Path, file: Path) -> tuple[list[float], list[float]]:
+def one_round(client: Client, url: str, key: Path, file: Path) -> tuple[list[float], list[float]]:
     """Return the times of puts alone, and from the first byte of a backup until its file has its name."""
     deadline = time.monotonic() + 1.0
-    alone = puts(nodes.client, lambda: time.monotonic() > deadline)
+    alone = puts(client, lambda: time.monotonic() > deadline)
     file.unlink(missing_ok=True)
-    command = [*QUORATE, "snapshot", "save", "--url", f"{nodes.url}?secret={key}", str(file)]
+    command = [sys.executable, "-m", "quorate", "snapshot", "save", "--url", f"{url}?secret={key}", str(file)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as backup:
-        puts(nodes.client, lambda: any(file.parent.glob(".*.part")) or backup.poll() is not None)
-        during = puts(nodes.client, lambda: file.exists() or backup.poll() is not None)
+        puts(client, lambda: any(file.parent.glob(".*.part")) or backup.poll() is not None)
+        during = puts(client, lambda: file.exists() or backup.poll() is not None)
     if backup.returncode:
         raise SystemExit("the backup failed")
     return alone, during
@@ -53,13 +52,14 @@ def one_round(nodes: Nodes, key: Path, file: Path) -> tuple[list[float], list[fl
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="bench-backup-", dir=options.dir) as folder, ExitStack() as stack:
         key, file = Path(folder, "cluster.key"), Path(folder, "backup")
-        subprocess.run([*QUORATE, "secret", "new", key], check=True, capture_output=True)
-        nodes = Nodes(stack, folder, key)
+        run_quorate("secret", "new", key)
+        cluster = ServedCluster(stack, folder, key)
+        client = stack.enter_context(cluster.connect())
         for start in range(0, options.keys, BATCH):
             numbers = range(start, min(start + BATCH, options.keys))
-            nodes.client.put_many((f"key/{number:07}", bytes(100)) for number in numbers)
-        term = nodes.client.status()["term"]
-        rounds = [one_round(nodes, key, file) for _ in range(options.rounds)]
+            client.put_many((f"key/{number:07}", bytes(100)) for number in numbers)
+        term = client.status()["term"]
+        rounds = [one_round(client, cluster.url, key, file) for _ in range(options.rounds)]
         rows = {}
         for name, runs in zip(("alone", "during a backup"), zip(*rounds, strict=True), strict=True):
             times = sorted(put for run in runs for put in run)
@@ -68,19 +68,19 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             "machine": machine(),
             "bytes": file.stat().st_size,
             "seconds": median(sum(during) / 1e6 for _, during in rounds),
-            "elections": nodes.client.status()["term"] - term,
+            "elections": client.status()["term"] - term,
             "rows": rows,
         }
 
 
-def shown(result: dict[str, Any]) -> str:
+def render(result: dict[str, Any]) -> str:
     alone = result["rows"]["alone"]["p50_us"]
     rows = [
         [name, f"{row['p50_us']:,.0f}", f"{row['p99_us']:,.0f}", f"{row['p50_us'] / alone:.2f}"]
         for name, row in result["rows"].items()
     ]
     summary = f"{result['bytes'] / 2**20:.0f} MiB in {result['seconds']:.1f} s; {result['elections']} elections"
-    return f"{result['machine']}\n\n{table(['put', 'p50 µs', 'p99 µs', 'p50 beside alone'], rows)}\n\n{summary}"
+    return f"{result['machine']}\n\n{table(['put', 'p50 µs', 'p99 µs', 'p50 over alone'], rows)}\n\n{summary}"
 
 
 def main() -> None:
@@ -91,8 +91,4 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     result = measure(options)
-    print(json.dumps(result) if options.json else shown(result))
-
-
-if __name__ == "__main__":
-    main()
+    print(json.dumps(result) if options.json else render(result))

@@ -1,8 +1,8 @@
-"""An honest client beside a greedy one: `python bench/greedy.py`.
+"""An honest client next to a greedy one: `python bench/greedy.py`.
 
-Three nodes with a secret (`quorate serve`), and a grant for each client. The honest client puts one small value after
-the other: alone, and while another process keeps as many requests under way as it can. Prints Markdown, or with --json
-one object.
+Runs three nodes with a secret, and gives each client a grant. The honest client puts one small value at a time: first
+alone, and then while another process keeps as many requests outstanding as it can. Prints Markdown, or JSON with
+--json.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import json
 import select
-import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -20,77 +19,76 @@ from statistics import median
 from typing import Any
 
 import quorate
-from beside import answer, child, machine, table
-from clients import singly
+from common.nodes import ServedCluster, run_quorate
+from common.output import machine, table
+from common.processes import BENCH, TIMEOUT, child, receive
+from coordination.clients import single_puts
 from quorate.client.native import NativeBackend
 from quorate.store import commands
-from tls import PATIENCE, Nodes
 
-GREEDS = {
+LOADS = {
     "8,192 puts of 100 B at a time": (8192, 100, 50_000),
     "64 puts of 1 MB at a time": (64, 1_000_000, 200),
     "32 reads of 10,000 keys at a time": (32, 0, 64),
 }
-"""What the greedy client does: requests at a time, bytes of a value (0: it reads), requests in one go."""
-ALONE = "nothing"
+"""The loads of the greedy client: outstanding requests, bytes of a value (0 means reads), and requests per batch."""
+NO_LOAD = "nothing"
 
 
-def be_greedy(what: str, url: str, secret: str) -> None:
+def be_greedy(load: str, url: str, secret: str) -> None:
     """Send requests until standard input ends, and print a line when the first ones are answered."""
-    window, size, count = GREEDS[what]
-    with quorate.connect(url, secret=secret, timeout=PATIENCE) as client, ThreadPoolExecutor(window) as readers:
+    window, size, count = LOADS[load]
+    with quorate.connect(url, secret=secret, timeout=TIMEOUT) as client, ThreadPoolExecutor(window) as readers:
         backend = client._core.backend
         assert isinstance(backend, NativeBackend)
         if not size:
             client.put_many([(f"greedy/{number}", bytes(100)) for number in range(10_000)])
         puts = [commands.put(f"greedy/{number}", bytes(size)) for number in range(16)]
-        begun = False
+        has_started = False
         while not select.select([sys.stdin], [], [], 0)[0]:
             if size:
-                backend.load(puts, count=count, window=window, timeout=PATIENCE)
+                backend.load(puts, count=count, window=window, timeout=TIMEOUT)
             else:
                 list(readers.map(lambda _: len(client.range(prefix="greedy/")), range(count)))
-            if not begun:
-                print(json.dumps("begun"), flush=True)
-                begun = True
+            if not has_started:
+                print(json.dumps("started"), flush=True)
+                has_started = True
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    found: dict[str, list[dict[str, float]]] = {what: [] for what in (ALONE, *GREEDS)}
+    results: dict[str, list[dict[str, float]]] = {load: [] for load in (NO_LOAD, *LOADS)}
     with tempfile.TemporaryDirectory(prefix="bench-greedy-", dir=options.dir or ".") as folder, ExitStack() as stack:
         key, grants = Path(folder) / "cluster.key", {name: f"{folder}/{name}.key" for name in ("honest", "greedy")}
-        secret = [sys.executable, "-m", "quorate", "secret"]
-        subprocess.run([*secret, "new", key], check=True, capture_output=True)
+        run_quorate("secret", "new", key)
         for name, grant in grants.items():
-            rights = ["--write", "key-" if name == "honest" else "greedy/"]
-            subprocess.run(
-                [*secret, "grant", name, "--secret", key, *rights, "-o", grant], check=True, capture_output=True
-            )
-        nodes = Nodes(stack, folder, key)
-        honest = stack.enter_context(quorate.connect(nodes.url, secret=grants["honest"], timeout=PATIENCE))
-        singly(honest, 200)
+            prefix = "key-" if name == "honest" else "greedy/"
+            run_quorate("secret", "grant", name, "--secret", key, "--write", prefix, "-o", grant)
+        cluster = ServedCluster(stack, folder, key)
+        cluster.connect().close()
+        honest = stack.enter_context(quorate.connect(cluster.url, secret=grants["honest"], timeout=TIMEOUT))
+        single_puts(honest, 200)
         for _ in range(options.rounds):
-            found[ALONE].append(singly(honest, options.count))
-            for what in GREEDS:
-                with child([__file__, "--greedy", what, nodes.url, grants["greedy"]]) as greedy:
-                    answer(greedy)
-                    found[what].append(singly(honest, options.count))
+            results[NO_LOAD].append(single_puts(honest, options.count))
+            for load in LOADS:
+                with child([BENCH / "greedy.py", "--greedy", load, cluster.url, grants["greedy"]]) as greedy:
+                    receive(greedy)
+                    results[load].append(single_puts(honest, options.count))
     return {
         "machine": machine(),
         "rows": {
-            what: {name: median(run[name] for run in runs) for name in ("p50_us", "p99_us")}
-            for what, runs in found.items()
+            load: {name: median(run[name] for run in runs) for name in ("p50_us", "p99_us")}
+            for load, runs in results.items()
         },
     }
 
 
-def shown(result: dict[str, Any]) -> str:
-    alone = result["rows"][ALONE]
+def render(result: dict[str, Any]) -> str:
+    alone = result["rows"][NO_LOAD]
     rows = [
-        [what, f"{row['p50_us']:,.0f}", f"{row['p99_us']:,.0f}", f"{row['p50_us'] / alone['p50_us']:.1f}"]
-        for what, row in result["rows"].items()
+        [load, f"{row['p50_us']:,.0f}", f"{row['p99_us']:,.0f}", f"{row['p50_us'] / alone['p50_us']:.1f}"]
+        for load, row in result["rows"].items()
     ]
-    head = ["the other client keeps under way", "put of the honest one, p50 µs", "p99 µs", "p50 beside alone"]
+    head = ["load of the greedy client", "put of the honest one, p50 µs", "p99 µs", "p50 over that without load"]
     return f"{result['machine']}\n\n{table(head, rows)}"
 
 
@@ -106,8 +104,4 @@ def main() -> None:
         be_greedy(*options.greedy)
         return
     result = measure(options)
-    print(json.dumps(result) if options.json else shown(result))
-
-
-if __name__ == "__main__":
-    main()
+    print(json.dumps(result) if options.json else render(result))

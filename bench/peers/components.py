@@ -1,4 +1,4 @@
-"""Stored idempotent increments of components, beside Restate: `python bench/peers/components.py [--restate PROGRAM]`.
+"""Stored idempotent increments of components, next to Restate: `python bench/peers/components.py [--restate PROGRAM]`.
 
 Quorate runs three nodes and one worker. Restate runs one server and one worker, and also journals each invocation. It
 needs `restate-server` (npm: @restatedev/restate-server) and `pip install restate-sdk granian hypercorn uvloop`. Both
@@ -114,8 +114,7 @@ async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
         for first in range(0, 100_000, 100):
             await counter("large").write_items(first, 100)
         if options.restate:
-            from restate_counter import serve
-
+            serve = importlib.import_module("restate_counter").serve  # needs the SDK of Restate
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             increment = await stack.enter_async_context(serve(options.restate, options.asgi, folder))
             cases["Restate, one caller"] = Case(1, lambda _: increment("one"))
@@ -136,7 +135,7 @@ def main() -> None:
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--asgi", choices=["granian", "hypercorn"], default="granian", help="serves Restate's worker")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each case in each round")
+    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     run = asyncio.run

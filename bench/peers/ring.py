@@ -1,14 +1,13 @@
-"""Quorate's ring beside those of its peers, in one run on one machine.
+"""Quorate's ring next to other libraries, in one run on one machine.
 
     pip install '.[bench]' && python bench/peers/ring.py
 
-Measures look-ups, preference lists, building and changing, and writes a Markdown table, a JSON file and an SVG plot
-into ``bench/results``. A peer that is not installed is named and left out; nothing is installed here.
+Measures look-ups, preference lists, builds and changes, and writes Markdown, JSON and SVG to bench/results. Libraries
+that are not installed are skipped.
 
-How: each figure is the median over several rounds; in a round every contender has its turn before the next round
-begins, so that a noisy neighbour hits all alike. A turn runs a plain ``for key in keys: ...`` with the collector off,
-and the time of the same loop with nothing in it is taken off. Keys are 16 characters, and enough of them that no turn
-profits from one key's being in every cache.
+Each figure is the median of several rounds. The libraries take turns in each round, so that other load affects all of
+them. A turn runs a plain ``for key in keys: ...`` with the garbage collector off, and the time of an empty loop is
+subtracted. Keys have 16 characters, and there are too many of them to stay in the fastest caches.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ from typing import Any
 RESULTS = Path(__file__).parents[1] / "results"
 KEYS = 20_000
 TURN_SECONDS = 0.05
-"""A turn is about that long: shorter ones measure the clock, longer ones the neighbours."""
+"""The length of a turn. Shorter turns measure the clock, and longer ones measure other programs."""
 BUILD_LIMIT_SECONDS = 8.0
-"""A build that has taken longer is not repeated, and of a size that would take longer nothing is measured."""
+"""A size is skipped if building its ring would take longer."""
 
 Timer = Callable[[Any, list[Any]], float]
 
 
 def timer_of(expression: str) -> Timer:
-    """A function that runs an expression on ``ring`` for each ``key`` and returns the seconds it took."""
+    """Return a function that evaluates an expression on ``ring`` for each ``key``, and returns the seconds."""
     names: dict[str, Any] = {"clock": time.perf_counter}
     exec(
         f"def run(ring, keys):\n begin = clock()\n for key in keys:\n  {expression}\n return clock() - begin\n",
@@ -53,7 +52,7 @@ EMPTY = timer_of("pass")
 
 @dataclass
 class Contender:
-    """One library, in one of its ways to place keys."""
+    """One library with one of its algorithms."""
 
     name: str
     package: str
@@ -68,14 +67,14 @@ class Contender:
     add_changes: bool = True
     bytes_keys: bool = False
     figures: dict[str, float] = field(default_factory=dict)
-    """What was measured, in nanoseconds."""
+    """The results, in nanoseconds."""
 
 
 def contenders() -> Iterator[Contender]:
-    """Those that can be imported; of the others, says so."""
+    """Yield the libraries that are installed, and name the others."""
 
     def missing(package: str) -> None:
-        print(f"{package} is not installed: left out", file=sys.stderr)
+        print(f"skipping {package}, which is not installed", file=sys.stderr)
 
     try:
         from quorate.ring import Ring
@@ -161,7 +160,7 @@ def contenders() -> Iterator[Contender]:
 
 
 def per_key(run: Timer, ring: Any, keys: list[Any]) -> Iterator[float]:
-    """One turn after another, in nanoseconds a key; the number of keys is such that a turn has a sensible length."""
+    """Yield the nanoseconds per key of each turn. A turn has as many keys as fit into `TURN_SECONDS`."""
     few = keys[:20]
     once = run(ring, few) / len(few)
     count = max(20, min(len(keys), int(TURN_SECONDS / max(once, 1e-9))))
@@ -172,91 +171,97 @@ def per_key(run: Timer, ring: Any, keys: list[Any]) -> Iterator[float]:
 
 
 def interleave(turns: dict[str, Iterator[float]], rounds: int) -> dict[str, float]:
-    """The median of each, every one taking its turn in every round."""
-    seen: dict[str, list[float]] = {name: [] for name in turns}
+    """Give each contender one turn per round, and return their medians."""
+    samples: dict[str, list[float]] = {name: [] for name in turns}
     gc.collect()
     gc.disable()
     try:
         for _ in range(rounds):
             for name, turn in turns.items():
-                seen[name].append(next(turn))
+                samples[name].append(next(turn))
     finally:
         gc.enable()
-    return {name: statistics.median(values) for name, values in seen.items()}
+    return {name: statistics.median(values) for name, values in samples.items()}
 
 
 def timed(work: Callable[[], Any]) -> tuple[float, Any]:
-    begin = time.perf_counter()
-    made = work()
-    return time.perf_counter() - begin, made
+    start = time.perf_counter()
+    result = work()
+    return time.perf_counter() - start, result
 
 
-def measure(everyone: list[Contender], sizes: list[int], rounds: int) -> None:
+def measure(libraries: list[Contender], sizes: list[int], rounds: int) -> None:
     text_keys = [f"user:{number * 2654435761 % 10**11:011d}" for number in range(KEYS)]
     assert {len(key) for key in text_keys} == {16}
     byte_keys = [key.encode() for key in text_keys]
-    by_name = {one.name: one for one in everyone}
+    by_name = {library.name: library for library in libraries}
 
-    def note(row: str, found: dict[str, float]) -> None:
-        for name, value in found.items():
+    def record(row: str, medians: dict[str, float]) -> None:
+        for name, value in medians.items():
             by_name[name].figures[row] = value
-        print(f"  {row}: " + ", ".join(f"{name} {show(value)}" for name, value in found.items()), file=sys.stderr)
+        print(
+            f"  {row}: " + ", ".join(f"{name} {format_time(value)}" for name, value in medians.items()), file=sys.stderr
+        )
 
     rings: dict[tuple[str, int], Any] = {}
     last_build: dict[str, tuple[float, int]] = {}
     for size in sizes:
         names = [f"10.0.{number // 250}.{number % 250}:11211" for number in range(size)]
         builds: dict[str, list[float]] = {}
-        for one in everyone:
-            seconds, before = last_build.get(one.name, (0.0, 1))
-            # Some builds grow with the square of the nodes; what would take too long is not begun.
+        for library in libraries:
+            seconds, before = last_build.get(library.name, (0.0, 1))
+            # Some builds take quadratic time, so estimate this one from the previous size.
             if seconds * (size / before) ** 2 > BUILD_LIMIT_SECONDS:
-                print(f"  {one.name}: a ring of {size} would take too long to build; left out", file=sys.stderr)
+                print(f"  {library.name}: skipping {size} nodes, which would take too long to build", file=sys.stderr)
                 continue
-            seconds, rings[one.name, size] = timed(lambda one=one, names=names: one.build(list(names)))  # type: ignore[misc]
-            last_build[one.name] = (seconds, size)
-            builds[one.name] = [seconds * 1e9]
+            seconds, rings[library.name, size] = timed(lambda library=library, names=names: library.build(list(names)))  # type: ignore[misc]
+            last_build[library.name] = (seconds, size)
+            builds[library.name] = [seconds * 1e9]
         for _ in range(rounds - 1):
-            for one in everyone:
-                if one.name in builds and sum(builds[one.name]) < BUILD_LIMIT_SECONDS / 4 * 1e9:
-                    seconds, _ring = timed(lambda one=one, names=names: one.build(list(names)))  # type: ignore[misc]
-                    builds[one.name].append(seconds * 1e9)
-        note(f"build {size}", {name: statistics.median(values) for name, values in builds.items()})
-        here = [one for one in everyone if (one.name, size) in rings]
+            for library in libraries:
+                if library.name in builds and sum(builds[library.name]) < BUILD_LIMIT_SECONDS / 4 * 1e9:
+                    seconds, _ring = timed(lambda library=library, names=names: library.build(list(names)))  # type: ignore[misc]
+                    builds[library.name].append(seconds * 1e9)
+        record(f"build {size}", {name: statistics.median(values) for name, values in builds.items()})
+        built = [library for library in libraries if (library.name, size) in rings]
         turns = {
-            one.name: per_key(timer_of(one.lookup), rings[one.name, size], byte_keys if one.bytes_keys else text_keys)
-            for one in here
+            library.name: per_key(
+                timer_of(library.lookup), rings[library.name, size], byte_keys if library.bytes_keys else text_keys
+            )
+            for library in built
         }
-        note(f"lookup {size}", interleave(turns, rounds))
+        record(f"lookup {size}", interleave(turns, rounds))
 
-    here = [one for one in everyone if (one.name, 100) in rings]
+    built = [library for library in libraries if (library.name, 100) in rings]
     turns = {
-        one.name: per_key(timer_of(one.prefer), rings[one.name, 100], byte_keys if one.bytes_keys else text_keys)
-        for one in here
-        if one.prefer
+        library.name: per_key(
+            timer_of(library.prefer), rings[library.name, 100], byte_keys if library.bytes_keys else text_keys
+        )
+        for library in built
+        if library.prefer
     }
-    note("prefer 3 of 100", interleave(turns, rounds))
+    record("prefer 3 of 100", interleave(turns, rounds))
 
-    def batch_turns(one: Contender) -> Iterator[float]:
-        assert one.batch
+    def batch_turns(library: Contender) -> Iterator[float]:
+        assert library.batch
         while True:
-            yield timed(lambda: one.batch(rings[one.name, 100], text_keys))[0] / len(text_keys) * 1e9  # type: ignore[misc]
+            yield timed(lambda: library.batch(rings[library.name, 100], text_keys))[0] / len(text_keys) * 1e9  # type: ignore[misc]
 
-    note("batch 100", interleave({one.name: batch_turns(one) for one in here if one.batch}, rounds))
+    record("batch 100", interleave({library.name: batch_turns(library) for library in built if library.batch}, rounds))
 
-    def add_turns(one: Contender) -> Iterator[float]:
-        assert one.add
+    def add_turns(library: Contender) -> Iterator[float]:
+        assert library.add
         names = [f"10.0.0.{number}:11211" for number in range(100)]
-        ring = one.build(names)
+        ring = library.build(names)
         while True:
-            if one.add_changes:
-                ring = one.build(list(names))
-            yield timed(lambda ring=ring: one.add(ring))[0] * 1e9  # type: ignore[misc]
+            if library.add_changes:
+                ring = library.build(list(names))
+            yield timed(lambda ring=ring: library.add(ring))[0] * 1e9  # type: ignore[misc]
 
-    note("add to 100", interleave({one.name: add_turns(one) for one in here if one.add}, rounds))
+    record("add to 100", interleave({library.name: add_turns(library) for library in built if library.add}, rounds))
 
 
-def show(nanoseconds: float) -> str:
+def format_time(nanoseconds: float) -> str:
     for limit, unit, scale in ((1e4, "ns", 1.0), (1e7, "µs", 1e3), (1e10, "ms", 1e6)):
         if nanoseconds < limit:
             value = nanoseconds / scale
@@ -280,7 +285,7 @@ def machine() -> dict[str, str]:
     }
 
 
-def markdown(everyone: list[Contender], sizes: list[int], about: dict[str, str], command: str) -> str:
+def markdown(libraries: list[Contender], sizes: list[int], about: dict[str, str], command: str) -> str:
     rows = [
         *((f"lookup {size}", f"look-up, {size:,} nodes") for size in sizes),
         ("batch 100", "look-up in a batch, 100 nodes, a key"),
@@ -288,20 +293,22 @@ def markdown(everyone: list[Contender], sizes: list[int], about: dict[str, str],
         *((f"build {size}", f"build, {size:,} nodes") for size in sizes),
         ("add to 100", "add one node to 100"),
     ]
-    head = ["", *(titled(one) for one in everyone)]
-    lines = ["| " + " | ".join(head) + " |", "|---" + "|---:" * len(everyone) + "|"]
-    ours = everyone[0]
+    head = ["", *(title_of(library) for library in libraries)]
+    lines = ["| " + " | ".join(head) + " |", "|---" + "|---:" * len(libraries) + "|"]
+    ours = libraries[0]
     for row, title in rows:
         cells = []
-        for one in everyone:
-            value = one.figures.get(row)
+        for library in libraries:
+            value = library.figures.get(row)
             if value is None:
                 cells.append("–")
-            elif one is ours or row not in ours.figures:
-                cells.append(f"**{show(value)}**")
+            elif library is ours or row not in ours.figures:
+                cells.append(f"**{format_time(value)}**")
             else:
                 ratio = value / ours.figures[row]
-                cells.append(f"{show(value)} ({ratio:.2g}×)" if ratio < 10 else f"{show(value)} ({ratio:,.0f}×)")
+                cells.append(
+                    f"{format_time(value)} ({ratio:.2g}×)" if ratio < 10 else f"{format_time(value)} ({ratio:,.0f}×)"
+                )
         lines.append(f"| {title} | " + " | ".join(cells) + " |")
     lines += [
         "",
@@ -313,13 +320,13 @@ def markdown(everyone: list[Contender], sizes: list[int], about: dict[str, str],
     return "\n".join(lines) + "\n"
 
 
-def titled(one: Contender) -> str:
-    """The contender's name with the version behind the name of the package."""
-    library, rest = one.name[: len(one.package)], one.name[len(one.package) :]
-    return f"{library} {version(one.package)}{rest}"
+def title_of(library: Contender) -> str:
+    """Return the contender's name with the version after the name of the package."""
+    package, rest = library.name[: len(library.package)], library.name[len(library.package) :]
+    return f"{package} {version(library.package)}{rest}"
 
 
-def plot(everyone: list[Contender], sizes: list[int], file: Path) -> None:
+def plot(libraries: list[Contender], sizes: list[int], file: Path) -> None:
     try:
         import matplotlib
 
@@ -329,17 +336,19 @@ def plot(everyone: list[Contender], sizes: list[int], file: Path) -> None:
         print("matplotlib is not installed: no plot", file=sys.stderr)
         return
     matplotlib.rcParams.update({"svg.hashsalt": "quorate", "svg.fonttype": "none", "font.size": 10})
-    figure, axes = plt.subplots(figsize=(8, 0.62 * len(everyone) + 1.2))
+    figure, axes = plt.subplots(figsize=(8, 0.62 * len(libraries) + 1.2))
     shades = ["#a9c4e0", "#4e79a7", "#27496d"]
     height = 0.8 / len(sizes)
     for number, size in enumerate(sizes):
-        places = [index + number * height for index in range(len(everyone))]
-        values = [one.figures.get(f"lookup {size}", 0.0) for one in everyone]
+        places = [index + number * height for index in range(len(libraries))]
+        values = [library.figures.get(f"lookup {size}", 0.0) for library in libraries]
         axes.barh(places, values, height * 0.92, label=f"{size:,} nodes", color=shades[number % 3])
         for place, value in zip(places, values, strict=True):
             if value:
-                axes.text(value * 1.06, place, show(value), va="center", fontsize=8)
-    axes.set_yticks([index + 0.4 - height / 2 for index in range(len(everyone))], [one.name for one in everyone])
+                axes.text(value * 1.06, place, format_time(value), va="center", fontsize=8)
+    axes.set_yticks(
+        [index + 0.4 - height / 2 for index in range(len(libraries))], [library.name for library in libraries]
+    )
     axes.invert_yaxis()
     axes.set_xscale("log")
     axes.set_xlim(right=axes.get_xlim()[1] * 3)
@@ -364,27 +373,29 @@ def version(package: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--sizes", type=int, nargs="+", default=[10, 100, 1000], help="rings of how many nodes")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[10, 100, 1000], help="numbers of nodes")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each contender")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder for the results")
     options = parser.parse_args()
     if 100 not in options.sizes:
         parser.error("--sizes needs 100: lists, batches and changes are measured at that size")
     about = machine()
-    everyone = list(contenders())
-    measure(everyone, options.sizes, options.rounds)
+    libraries = list(contenders())
+    measure(libraries, options.sizes, options.rounds)
     options.out.mkdir(parents=True, exist_ok=True)
     command = "python bench/peers/ring.py"
-    table = markdown(everyone, options.sizes, about, command)
+    table = markdown(libraries, options.sizes, about, command)
     (options.out / "ring-peers.md").write_text(table, encoding="utf-8")
     document = {
         "command": command,
         "machine": about,
-        "versions": {one.package: version(one.package) for one in everyone},
-        "nanoseconds": {one.name: {row: round(value, 2) for row, value in one.figures.items()} for one in everyone},
+        "versions": {library.package: version(library.package) for library in libraries},
+        "nanoseconds": {
+            library.name: {row: round(value, 2) for row, value in library.figures.items()} for library in libraries
+        },
     }
     (options.out / "ring-peers.json").write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
-    plot(everyone, options.sizes, options.out / "ring-peers.svg")
+    plot(libraries, options.sizes, options.out / "ring-peers.svg")
     print(table)
 
 

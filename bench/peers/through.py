@@ -1,11 +1,11 @@
-"""Other services through Quorate, beside the best Python client of each, in one run and on the same servers.
+"""Other services through Quorate, next to the best Python client of each, on the same servers.
 
     python bench/peers/through.py zookeeper-3.8 etcd-3.6 consul-1.8
 
-Needs the servers of `tests/backends/servers.py prepare`, and kazoo, aetcd or py-consul. The clients take turns, so that
-what else the machine does meets all of them. Each one locks as its library does: aetcd with a lease for each attempt,
-and py-consul, which has no lock, as Consul's documentation describes it. Clients of ZooKeeper pick a member by chance,
-and one is farther from the leader than another: compare them with `--members 1`.
+Starts the servers with `tests/backends/servers.py run`, and needs kazoo, aetcd or py-consul. The clients take turns, so
+that other load affects all of them. Each client uses the lock of its library. aetcd takes a lease for each attempt, and
+py-consul has no lock, so it follows Consul's documentation. ZooKeeper clients pick a random member, which may or may
+not be the leader, so compare them with `--members 1`.
 """
 
 from __future__ import annotations
@@ -20,18 +20,14 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import quorate
 
-ROOT = Path(__file__).parents[2]
-sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "bench")]
-
-from backends.servers import Cluster  # noqa: E402
-from beside import machine  # noqa: E402
-
+SERVERS = Path(__file__).resolve().parents[2] / "tests" / "backends" / "servers.py"
 VALUE = b"x" * 100
 HOLDER = """
 import sys, time, quorate
@@ -39,6 +35,31 @@ with quorate.connect(sys.argv[1]) as client, client.lock("inherited", lease=floa
     print("held", flush=True)
     time.sleep(60)
 """
+
+
+class Cluster(NamedTuple):
+    url: str
+
+    @property
+    def addresses(self) -> list[str]:
+        return self.url.partition("://")[2].split(",")
+
+    @property
+    def first_port(self) -> int:
+        return int(self.addresses[0].rpartition(":")[2])
+
+
+@contextmanager
+def running_cluster(name: str, members: int) -> Iterator[Cluster]:
+    command = [sys.executable, str(SERVERS), "run", name, f"--members={members}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as servers:
+        assert servers.stdout is not None
+        try:
+            if not (url := servers.stdout.readline().strip()):
+                raise SystemExit(f"cannot start {name}: see the error above")
+            yield Cluster(url)
+        finally:
+            servers.terminate()
 
 
 class Client(ABC):
@@ -58,7 +79,7 @@ class Client(ABC):
 
     @abstractmethod
     def follow(self, key: str, ready: Callable[[], object]) -> None:
-        """Begin to watch a key, say so, and return at its next change."""
+        """Watch a key, call ``ready``, and return at the next change."""
 
     @abstractmethod
     def close(self) -> None: ...
@@ -96,7 +117,7 @@ class Aetcd(Client):
         import aetcd
 
         self.loop = asyncio.new_event_loop()
-        self.client = aetcd.Client("127.0.0.1", cluster.members[0].ports[0])
+        self.client = aetcd.Client("127.0.0.1", cluster.first_port)
 
     def run(self, work: Any) -> Any:
         return self.loop.run_until_complete(work)
@@ -132,12 +153,12 @@ class PyConsul(Client):
     def __init__(self, cluster: Cluster) -> None:
         import consul
 
-        self.client = consul.Consul(host="127.0.0.1", port=cluster.members[0].ports[0])
+        self.client = consul.Consul(host="127.0.0.1", port=cluster.first_port)
         self.numbers = itertools.count()
         self.session = self.client.session.create(ttl=60, behavior="delete", lock_delay=0)
 
     def put(self, key: str) -> None:
-        # Consul ignores a value that is there already, and tells no watcher.
+        # Consul ignores a put that does not change the value, and notifies no watcher.
         self.client.kv.put(f"py/{key}", b"%0100d" % next(self.numbers))
 
     def acquire(self, name: str) -> None:
@@ -165,7 +186,7 @@ class Kazoo(Client):
     def __init__(self, cluster: Cluster) -> None:
         from kazoo.client import KazooClient
 
-        self.client = KazooClient(",".join(each.address for each in cluster.members))
+        self.client = KazooClient(",".join(cluster.addresses))
         self.client.start(30)
         for key in ("put", "watched"):
             self.client.ensure_path(f"/kazoo/{key}")
@@ -185,7 +206,7 @@ class Kazoo(Client):
         self.client.get(f"/kazoo/{key}", watch=lambda _: changed.set())
         ready()
         changed.wait()
-        self.client.get(f"/kazoo/{key}")  # the event does not have the value
+        self.client.get(f"/kazoo/{key}")  # the event does not include the value
 
     def close(self) -> None:
         self.client.stop()
@@ -196,9 +217,9 @@ PEERS: dict[str, type[Client]] = {"zookeeper": Kazoo, "etcd": Aetcd, "consul": P
 
 
 def timed(call: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    start = time.perf_counter()
     call()
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
 def puts(first: Client, second: Client) -> float:
@@ -214,50 +235,50 @@ def locks(first: Client, second: Client) -> float:
 
 
 def hand_over(first: Client, second: Client) -> float:
-    """From the release until the next one, who waits, has the lock."""
-    got = 0.0
+    """Return the seconds from a release until a waiting client has the lock."""
+    acquired_at = 0.0
 
     def wait() -> None:
-        nonlocal got
+        nonlocal acquired_at
         second.acquire("shared")
-        got = time.perf_counter()
+        acquired_at = time.perf_counter()
 
     first.acquire("shared")
     waiter = threading.Thread(target=wait)
     waiter.start()
-    time.sleep(0.05)  # so that it really waits; the same for each client
-    began = time.perf_counter()
+    time.sleep(0.05)  # lets the waiter queue up
+    start = time.perf_counter()
     first.release()
     waiter.join()
     second.release()
-    return got - began
+    return acquired_at - start
 
 
 def watches(first: Client, second: Client) -> float:
-    """From the put until another client hears of it."""
+    """Return the seconds from a put until a watching client sees it."""
     ready = threading.Event()
-    heard = 0.0
+    seen_at = 0.0
 
     def follow() -> None:
-        nonlocal heard
+        nonlocal seen_at
         second.follow("watched", ready.set)
-        heard = time.perf_counter()
+        seen_at = time.perf_counter()
 
     watcher = threading.Thread(target=follow)
     watcher.start()
     ready.wait()
-    time.sleep(0.02)  # until the server knows of it; the same for each client
-    began = time.perf_counter()
+    time.sleep(0.02)  # lets the watch reach the server
+    start = time.perf_counter()
     first.put("watched")
     watcher.join()
-    return heard - began
+    return seen_at - start
 
 
-MEASURES = {"put": puts, "lock and release": locks, "hand-over": hand_over, "put until a watcher hears": watches}
+MEASURES = {"put": puts, "lock and release": locks, "hand-over": hand_over, "put until a watcher sees it": watches}
 
 
-def inherited(cluster: Cluster, lease: float) -> float:
-    """From the kill of a holder until the next one has its lock."""
+def kill_holder(cluster: Cluster, lease: float) -> float:
+    """Return the seconds from killing a holder until the next client has its lock."""
     url = f"{cluster.url}/bench/"
     holder = subprocess.Popen([sys.executable, "-c", HOLDER, url, str(lease)], stdout=subprocess.PIPE)
     assert holder.stdout is not None
@@ -274,7 +295,7 @@ def inherited(cluster: Cluster, lease: float) -> float:
 
 
 def compare(name: str, rounds: int, members: int) -> None:
-    with Cluster(name, members) as cluster:
+    with running_cluster(name, members) as cluster:
         kinds: list[Any] = [Quorate, PEERS[name.partition("-")[0]]]
         clients = {kind: (kind(cluster), kind(cluster)) for kind in kinds}
         print(f"\n| {name} | {' | '.join(kind.name for kind in kinds)} | ratio |\n|---|---|---|---|")
@@ -291,7 +312,7 @@ def compare(name: str, rounds: int, members: int) -> None:
             for client in pair:
                 client.close()
         lease = 10.0 if name.startswith("consul") else 2.0
-        print(f"| holder killed, lease of {lease:g} s | {inherited(cluster, lease):.1f} s | | |", flush=True)
+        print(f"| holder killed, lease of {lease:g} s | {kill_holder(cluster, lease):.1f} s | | |", flush=True)
 
 
 def main() -> None:
@@ -299,10 +320,11 @@ def main() -> None:
     parser.add_argument("names", nargs="*", default=["zookeeper-3.8", "etcd-3.6", "consul-1.8"])
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--members", type=int, default=3)
-    chosen = parser.parse_args()
-    print(f"Medians of {chosen.rounds} rounds, {chosen.members} members. {machine()}")
-    for name in chosen.names:
-        compare(name, chosen.rounds, chosen.members)
+    options = parser.parse_args()
+    print(f"Medians of {options.rounds} rounds with {options.members} members.")
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
+    for name in options.names:
+        compare(name, options.rounds, options.members)
     print(f"\nLoad at the end: {os.getloadavg()[0]:.1f}")
 
 

@@ -1,4 +1,4 @@
-"""What looking a key up in a live ring costs above the ring itself: python bench/live_ring.py"""
+"""The cost that a live ring adds to a look-up in a plain ring: `python bench/live_ring.py`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import timeit
 import quorate
 
 MEMBERS = 100
-KEYS = ("user:1234567890a",)
+KEY = "user:1234567890a"
 
 
 def nanoseconds(ring: object) -> float:
-    """Of one look-up, the best of several rounds."""
+    """Return the time of one look-up, from the best of several rounds."""
     count = 500_000
-    rounds = timeit.repeat("ring[key]", globals={"ring": ring, "key": KEYS[0]}, number=count, repeat=9)
+    rounds = timeit.repeat("ring[key]", globals={"ring": ring, "key": KEY}, number=count, repeat=9)
     return min(rounds) / count * 1e9
 
 
@@ -25,9 +25,5 @@ def main() -> None:
         with client.ring("cache") as live:
             while len(live) < len(members):
                 time.sleep(0.01)
-            bare, whole = nanoseconds(live.ring), nanoseconds(live)
-    print(f"{MEMBERS} members: ring[key] {bare:.1f} ns, live[key] {whole:.1f} ns, {whole - bare:.1f} ns more")
-
-
-if __name__ == "__main__":
-    main()
+            bare, wrapped = nanoseconds(live.ring), nanoseconds(live)
+    print(f"{MEMBERS} members: ring[key] {bare:.1f} ns, live[key] {wrapped:.1f} ns, {wrapped - bare:.1f} ns more")

@@ -1,175 +1,162 @@
-"""What a peer has to say about itself to be measured beside the others: one file `peer_*.py` with a `Peer` in it.
+"""The interface between the harness and a system that it measures.
 
-A `Peer` tells the runner how its three members are started and who leads; its `Client` does, in a process of its own,
-what programs do with it. Both are made from nothing but a `Place`, because the runner and the client are two processes.
-Knows no peer and measures nothing.
+A `Peer` starts the members of a system and finds their leader. Its `Client` runs in a separate process and uses the
+system as an application would. Both get a `Layout`, which is all that the two processes share.
 """
 
 from __future__ import annotations
 
+import importlib.util
+import os
+import shutil
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-LEASE = 2.0
-"""Seconds that a lock outlives its holder, where the holder's end is not seen, and the peer allows so few."""
-ATTEMPT = 0.5
-"""Seconds that a client waits for one answer before it asks the next member, where its library leaves that open."""
+from common.workloads import Samples, contend_with_threads
+
+LEASE_SECONDS = 2.0
+"""The lease of a lock, in the systems that allow one this short."""
+ATTEMPT_SECONDS = 0.5
+"""How long a client waits for a member before it tries the next one, if its library leaves that to the caller."""
 
 
 @dataclass(frozen=True)
-class Place:
-    """Where the members are. ``me``: which of them lives in this process, for peers that are embedded."""
+class Layout:
+    """The folder and the ports of each member. ``embedded_member`` is the member that runs in this process, if any."""
 
     folder: Path
     ports: Sequence[Sequence[int]]
-    """Of each member; how many, the peer says."""
     leader: int = 0
-    me: int | None = None
+    embedded_member: int | None = None
 
-
-@dataclass
-class Turn:
-    """What was measured: seconds of each operation, and how long all of them took together."""
-
-    times: list[float]
-    elapsed: float = 0.0
+    def leader_first(self) -> list[int]:
+        """Return the first port of each member, starting with the leader's."""
+        return [self.ports[self.leader][0], *(ports[0] for n, ports in enumerate(self.ports) if n != self.leader)]
 
 
 class Lock(ABC):
-    """The lock of the peer's library, as one contender holds it."""
+    """The lock of a system's library, for one contender."""
 
     @abstractmethod
-    def acquire(self) -> None:
-        """Waits for it as its library waits."""
+    def acquire(self) -> None: ...
 
     @abstractmethod
     def release(self) -> None: ...
 
-    def refresh(self) -> None:  # noqa: B027 - most libraries do it themselves
-        """Called every third of the lease while it is held, for libraries that leave this to their users."""
+    def enter_and_exit(self) -> None:
+        """Do what an empty ``with lock:`` block does."""
+        self.acquire()
+        self.release()
+
+    def refresh(self) -> None:  # noqa: B027 - most libraries do this themselves
+        """Extend the lease. The harness calls this three times per lease while it holds the lock."""
 
 
 class Client(ABC):
-    """A client in a process of its own, at first of the leader. Calls block, and raise what their library raises."""
+    """A blocking client that connects to the leader first. An unsupported operation raises NotImplementedError."""
 
     @abstractmethod
     def put(self, key: str, value: bytes) -> None:
-        """As durable as the peer makes it."""
+        """Write a value as durably as the system can."""
 
     @abstractmethod
-    def flood(self, window: int, seconds: float) -> Turn:
-        """Puts, ``window`` of them on their way, in the way of the library that keeps most of them so."""
+    def flood(self, window: int, seconds: float) -> Samples:
+        """Keep ``window`` puts outstanding, in the fastest way that the library offers."""
 
     def read(self, key: str) -> None:
-        """Linearizable."""
+        """Read linearizably."""
         raise NotImplementedError
 
-    def local(self, key: str) -> None:
-        """What the member, or the process, has at hand; may be old."""
+    def read_local(self, key: str) -> None:
+        """Read the copy of one member, which may be stale."""
         raise NotImplementedError
 
     def lock(self, name: str) -> Lock:
         raise NotImplementedError
 
-    def lock_in_tasks(self, seconds: float) -> Turn:
-        """The lock of the library for asyncio: acquire and release, one after the other."""
+    def background_lock(self, name: str) -> Lock:
+        """Return a lock whose ``with`` block ends without waiting for the release."""
         raise NotImplementedError
 
-    def contend(self, contenders: int, seconds: float) -> Turn:
-        """Hand-overs of one lock between so many; threads, unless the library is one for asyncio."""
-        from measures import contended
+    def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
+        """Acquire and release the library's asyncio lock in a loop."""
+        raise NotImplementedError
 
-        number = self._number = getattr(self, "_number", 0) + 1
-        return contended(lambda: self.lock(f"contended-{number}"), contenders, seconds)
+    def contend(self, name: str, contenders: int, seconds: float) -> Samples:
+        """Time the hand-overs of a lock between threads, or between tasks if the library needs asyncio."""
+        return contend_with_threads(lambda: self.lock(name), contenders, seconds)
 
     def leader(self) -> int | None:
-        """Which member leads as far as this one knows, for peers that are embedded."""
+        """Return the leader as the embedded member sees it."""
         raise NotImplementedError
-
-    @abstractmethod
-    def close(self) -> None: ...
-
-
-@dataclass
-class Missing:
-    """Why a peer cannot be measured here."""
-
-    what: str
-    how: str
-    """How to get it: this program installs nothing."""
 
 
 class Peer(ABC):
-    """A peer. ``name`` is for the command line, ``title`` for the table."""
+    """A system in one configuration."""
 
     name: str
+    """For the command line."""
     title: str
+    """For the tables: the system and, after a comma, its configuration."""
     fsync: str
     """What a put has reached when it is acknowledged."""
     via: str
-    """The client library, and what was set otherwise than by default."""
+    """The client library, and the settings that differ from its defaults."""
     members = 3
-    ports_each = 1
-    embedded = False
-    """Members live in the processes of clients: there is no other way to ask them."""
+    ports_per_member = 1
+    is_embedded = False
+    """Whether each member runs inside a client's process."""
+    python = sys.executable
+    """The interpreter that runs the clients."""
     warm_seconds = 0.3
-    """Of puts before the first measurement; more where a just-in-time compiler has to see them."""
+    """Seconds of puts before the first measurement. A just-in-time compiler needs more."""
     without: Mapping[str, str] = {}
-    """Rows that this peer has not, each with the reason."""
+    """The kinds of rows that are not measured, each with the reason."""
 
     @abstractmethod
-    def missing(self) -> Sequence[Missing]:
-        """What is not there; must not raise, import or start anything that is not."""
+    def missing(self) -> list[str]:
+        """Return what is not installed, each with the command that installs it."""
 
     @abstractmethod
     def version(self) -> str: ...
 
     @abstractmethod
-    def client(self, place: Place) -> Client:
-        """In the client's process. For an embedded peer also its member ``place.me``."""
+    def client(self, layout: Layout) -> Client:
+        """Connect, in the client's process. An embedded system also starts ``layout.embedded_member``."""
 
-    def prepare(self, place: Place) -> None:  # noqa: B027 - most need none
-        """Writes configuration, before members start."""
+    def prepare(self, layout: Layout) -> None:  # noqa: B027 - most systems need no files
+        """Write configuration files before the members start."""
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
-        """Starts a member, on its data if there is any. Not for embedded peers."""
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
+        """Return the command that starts or restarts a member. Embedded systems have none."""
         raise NotImplementedError
 
-    def leader(self, place: Place) -> int | None:
-        """Who leads, if all members are there and agree; asked again until they do. Not for embedded peers."""
+    def leader(self, layout: Layout) -> int | None:
+        """Return the leader, or None until all members are up and agree. Embedded systems use `Client.leader`."""
         raise NotImplementedError
 
 
-def module_missing(name: str, package: str | None = None) -> list[Missing]:
-    """Whether a Python package can be imported, without doing it."""
-    from importlib.util import find_spec
-
-    try:
-        found = find_spec(name) is not None
-    except (ImportError, ValueError):
-        found = False
-    return [] if found else [Missing(f"the Python package {package or name}", f"pip install {package or name}")]
+def missing_module(name: str, package: str | None = None) -> list[str]:
+    if importlib.util.find_spec(name) is not None:
+        return []
+    return [f"the Python package {package or name}: pip install {package or name}"]
 
 
-def program_missing(name: str, how: str) -> list[Missing]:
-    from shutil import which
-
-    return [] if which(name) else [Missing(f"the program {name} on PATH", how)]
-
-
-def package_version(name: str) -> str:
-    from importlib import metadata
-
-    return metadata.version(name)
+def prepared_server(name: str) -> Path:
+    """Return the folder into which `python tests/backends/servers.py prepare NAME` puts a server."""
+    return Path(os.environ.get("QUORATE_SERVERS") or Path.home() / ".cache" / "quorate" / "servers").resolve() / name
 
 
-def found_peers() -> list[Peer]:
-    """One of each file `peer_*.py` beside this one, in the order of their names; a file may have several."""
-    import importlib
+def find_program(name: str, server: str) -> str | None:
+    """Return the path of a program on PATH, or else in the folder of a prepared server."""
+    return shutil.which(name) or shutil.which(name, path=prepared_server(server))
 
-    made: list[Peer] = []
-    for file in sorted(Path(__file__).parent.glob("peer_*.py")):
-        made += importlib.import_module(file.stem).PEERS
-    return made
+
+def missing_program(name: str, advice: str, server: str | None = None) -> list[str]:
+    if find_program(name, server) if server else shutil.which(name):
+        return []
+    alternative = f", or python tests/backends/servers.py prepare {server}" if server else ""
+    return [f"the program {name}: {advice}{alternative}"]

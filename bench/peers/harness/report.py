@@ -1,25 +1,18 @@
-"""What a run of the peers looks like: Markdown, JSON and SVG. Measures nothing and knows no peer."""
+"""The page of a run, which the manual includes, and its plot."""
 
 from __future__ import annotations
 
-import json
-import statistics
-import subprocess
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from beside import table
-from rows import Row
-from targets import judged
+from common.output import pyplot, save_plot, table
+from peers.harness.results import FLOOR, P99_SAMPLES_MIN, QUORATE, Results
+from peers.harness.rows import ROWS, Phase, Row
 
-OURS = "quorate-embedded"
-"""What others are divided by, in this order of preference."""
-US = (OURS, "quorate")
+FEWER_ROUNDS = "†"
 
 
-def time_of(seconds: float) -> str:
+def format_time(seconds: float) -> str:
     for limit, unit, scale in ((1e-6, "ns", 1e9), (1e-3, "µs", 1e6), (10.0, "ms", 1e3)):
         if seconds < limit:
             value = seconds * scale
@@ -27,165 +20,160 @@ def time_of(seconds: float) -> str:
     return f"{seconds:.1f} s"
 
 
-def shown(row: Row, figures: Mapping[str, float]) -> str:
-    if row.unit == "rate":
-        return f"{figures['rate']:,.0f}"
-    if row.unit == "rest":
-        return f"{figures['percent']:.1f} %, {figures['bytes'] / 2**20:,.0f}"
-    if row.unit == "one":
-        return time_of(figures["p50"])
-    return f"{time_of(figures['p50'])} / {time_of(figures['p99'])}"
+def format_figure(row: Row, value: float) -> str:
+    if row.figure == "p50":
+        return format_time(value)
+    return f"{value:,.0f}" if row.figure == "rate" else f"{value:.1f}"
 
 
-def medians(result: Mapping[str, Any]) -> dict[str, dict[str, dict[str, float]]]:
-    """Of the rounds, by peer and row; the floor is a peer here."""
-    everything: dict[str, dict[str, dict[str, list[float]]]] = {}
-    for one in result["rounds"]:
-        for peer, rows in [*one["peers"].items(), ("floor", one["floor"])]:
-            for row, figures in rows.items():
-                for name, value in figures.items():
-                    everything.setdefault(peer, {}).setdefault(row, {}).setdefault(name, []).append(value)
-
-    def middle(figures: Mapping[str, list[float]]) -> dict[str, float]:
-        return {name: statistics.median(values) for name, values in figures.items()}
-
-    return {peer: {row: middle(figures) for row, figures in rows.items()} for peer, rows in everything.items()}
-
-
-def _ratio(row: Row, ours: Mapping[str, float], theirs: Mapping[str, float]) -> str:
-    """How many times better ours is than theirs."""
-    a, b = (theirs, ours) if not row.more else (ours, theirs)
-    ratio = a[row.figure] / b[row.figure] if b[row.figure] else 0.0
-    return f" ({ratio:.2g}×)" if ratio < 10 else f" ({ratio:,.0f}×)"
-
-
-def ordered(peers: Mapping[str, Any]) -> list[str]:
-    """Ours first."""
-    return [*(each for each in US if each in peers), *(each for each in peers if each not in US)]
-
-
-def cell(row: Row, figures: Mapping[str, float] | None, base: Mapping[str, float] | None) -> str:
-    if figures is None:
+def cell(results: Results, peer: str, row: Row) -> str:
+    """Return the median of a row with its spread, followed by the row's second figure."""
+    median = results.median(peer, row.name, row.figure)
+    if median is None:
         return "–"
-    return shown(row, figures) + (_ratio(row, base, figures) if base else "")
+    text = format_figure(row, median)
+    if (spread := results.spread(peer, row.name, row.figure)) is not None:
+        text += f" ±{spread:.0%}"
+    if len(results.values(peer, row.name, row.figure)) < len(results.run["rounds"]):
+        text += FEWER_ROUNDS
+    if row.figure == "percent" and (memory := results.median(peer, row.name, "bytes")):
+        text += f", {memory / 2**20:,.0f}"
+    if row.figure == "p50" and (p99 := results.p99(peer, row.name)):
+        text += f" / {format_time(p99)}"
+    return text
 
 
-def tables(result: Mapping[str, Any], rows: Sequence[Row]) -> list[str]:
-    """One for each group of rows, with a line for each peer."""
-    seen, peers = medians(result), result["peers"]
-    ours = next((each for each in US if each in peers), "")
-    measured = [row for row in rows if row.name in result["rows"]]
+def measured_rows(results: Results) -> list[Row]:
+    return [row for row in ROWS if row.name in results.run["rows"]]
+
+
+def _peers(results: Results) -> list[str]:
+    """Return the names of the systems, Quorate first."""
+    names = results.run["peers"]
+    return [*(name for name in QUORATE if name in names), *(name for name in names if name not in QUORATE)]
+
+
+def _baseline(results: Results) -> str | None:
+    return next((name for name in QUORATE if name in results.run["peers"]), None)
+
+
+def _factor(results: Results, peer: str, row: Row) -> str:
+    """Return how many times better Quorate is than another system."""
+    baseline = _baseline(results)
+    if baseline is None or peer in QUORATE:
+        return ""
+    ours, theirs = (results.median(name, row.name, row.figure) for name in (baseline, peer))
+    if not ours or not theirs:
+        return ""
+    factor = ours / theirs if row.figure == "rate" else theirs / ours
+    return f" ({factor:.2g}×)" if factor < 10 else f" ({factor:,.0f}×)"
+
+
+def _table(results: Results, title: str, rows: Sequence[Row]) -> str:
+    """Return a table with a column for each row and a line for each system."""
+    variants = [row for row in rows if any(row.variant_of == other.name for other in rows)]
+    columns = [row for row in rows if row not in variants]
+
+    def has_figure(peer: str, row: Row) -> bool:
+        return bool(results.values(peer, row.name, row.figure))
+
     lines = []
-    for group in dict.fromkeys(row.group for row in measured):
-        columns = [row for row in measured if row.group == group]
-        body = []
-        for name in ordered(peers):
-            found = seen.get(name, {})
-            if not any(row.name in found for row in columns):
-                continue
-            bases = [seen.get(ours, {}).get(row.name) if name not in US else None for row in columns]
-            cells = [cell(row, found.get(row.name), base) for row, base in zip(columns, bases, strict=True)]
-            body.append([peers[name]["title"], *cells])
-        if any(row.name in seen.get("floor", {}) for row in columns):
-            body.append(["floor", *(cell(row, seen["floor"].get(row.name), None) for row in columns)])
-        lines += [table([group, *(row.title for row in columns)], body), ""]
-    return lines
+    for peer in _peers(results):
+        if any(has_figure(peer, row) for row in columns):
+            cells = (cell(results, peer, row) + _factor(results, peer, row) for row in columns)
+            lines.append([results.run["peers"][peer]["title"], *cells])
+        for variant in (row for row in variants if has_figure(peer, row)):
+            cells = (cell(results, peer, variant) if row.name == variant.variant_of else "" for row in columns)
+            lines.append([f"… with {variant.title}", *cells])
+    if any(has_figure(FLOOR, row) for row in columns):
+        lines.append(["floor", *(cell(results, FLOOR, row) for row in columns)])
+    return table([title, *(row.title for row in columns)], lines)
 
 
-def dashes(result: Mapping[str, Any], kinds: Mapping[str, str]) -> str:
-    """Why there is no figure, for what a peer has not and for what failed."""
-    seen = medians(result)
-    why: dict[str, list[str]] = {}
-    for name, peer in result["peers"].items():
-        absent = [row for row in result["rows"] if row not in seen.get(name, {})]
-        for reason in dict.fromkeys(peer["without"].get(kinds[row], f"{row} failed") for row in absent):
-            why.setdefault(reason, []).append(peer["title"])
-    return ". ".join(f"{'; '.join(titles)}: {reason}" for reason, titles in why.items())
+def _missing_figures(results: Results) -> str:
+    """Explain the dashes: what a system does not support, and what failed."""
+    reasons: dict[str, dict[str, None]] = {}
+    for name, peer in results.run["peers"].items():
+        for row in measured_rows(results):
+            if row.variant_of is None and not results.values(name, row.name, row.figure):
+                system = peer["title"].partition(",")[0]
+                reasons.setdefault(system, {})[peer["without"].get(row.kind, f"{row.name} failed")] = None
+    return " ".join(f"{system}: {'; '.join(texts)}." for system, texts in reasons.items())
 
 
-def markdown(result: Mapping[str, Any], rows: Sequence[Row]) -> str:
-    seen, peers = medians(result), result["peers"]
-    ours = next((peers[each]["title"] for each in US if each in peers), "")
-    loads = [load for one in result["rounds"] for load in one["loads"]]
-    about = [[peers[name][what] for what in ("title", "version", "fsync", "via")] for name in ordered(peers)]
-    lines = [
-        *tables(result, rows),
-        table(["", "version", "a put is acknowledged after", "client"], about),
-        "",
-        f"`{result['command']}` at commit {result['commit']}: {result['machine']}. The load before each turn was"
-        f" {min(loads):.1f} to {max(loads):.1f}, including the benchmark itself. Medians of {len(result['rounds'])}"
-        f" rounds. In each round every system has a turn of its own, with {result['seconds']['turn']:g} s for each"
-        f" measurement. One client process, values of 100 bytes, three members on one disk (Redis: one server). Numbers"
-        f" in parentheses say how many times better {ours} is; below 1 it is worse.",
-    ]
-    if "disk" in seen.get("floor", {}):
-        disk = seen["floor"]["disk"]
-        lines[-1] += (
-            f" The floor is a durable write on two of three disks, without a protocol (`bench/floor.c`)."
-            f" fdatasync alone: p50 {time_of(disk['sync_p50_us'])}, p99 {time_of(disk['sync_p99_us'])};"
-            f" loopback round trip: p50 {time_of(disk['echo_p50_us'])}."
+def _origin(results: Results) -> str:
+    run = results.run
+    loads = [load for one in run["rounds"] for load in one["loads"]]
+    return (
+        f"`{run['command']}` at commit {run['commit']}: {run['machine']} at the start and {min(loads):.1f} to"
+        f" {max(loads):.1f} during the run. Medians of {len(run['rounds'])} rounds"
+    )
+
+
+def _method(results: Results) -> str:
+    run = results.run
+    text = (
+        f"{_origin(results)}; ± is half their range. Each round restarts every system and measures each figure for"
+        f" up to {run['seconds']['turn']:g} s, with one client process, values of 100 bytes and all members on one"
+        f" disk. p99 covers all rounds, and is left out below {P99_SAMPLES_MIN} samples."
+    )
+    if "outage" in run["seconds"] and any(row.phase is Phase.FAILURE for row in measured_rows(results)):
+        text += (
+            f" {FEWER_ROUNDS} marks fewer rounds: a failure is repeated only until its outages add up to"
+            f" {run['seconds']['outage']:g} s."
         )
-    if why := dashes(result, {row.name: row.kind for row in rows}):
-        lines += ["", f"No figure: {why}."]
-    if goals := judged(seen):
-        lines += ["", table(["target for Quorate (median)", "this run", "target", "met"], goals)]
-    return "\n".join(lines) + "\n"
+    if baseline := _baseline(results):
+        text += f" Parentheses show how many times better {run['peers'][baseline]['title']} is; below 1 it is worse."
+    disk = [results.median(FLOOR, "disk", name) or 0.0 for name in ("sync_p50_us", "sync_p99_us", "echo_p50_us")]
+    if any(disk):
+        text += " fdatasync alone: p50 {}, p99 {}; loopback round trip: {}.".format(*map(format_time, disk))
+    return text
 
 
-def commit() -> str:
-    """Of the tree that this file lies in; `+` if it differs from it."""
-    command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
-    try:
-        said = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
-    except OSError:
-        return "unknown"
-    return said.stdout.strip() or "unknown"
+def page(results: Results) -> str:
+    """Return the Markdown of a run. A run with a delay is shown after the main one, so it gets a shorter page."""
+    run, rows = results.run, measured_rows(results)
+    if "round_trip" in run:
+        parts = [
+            _table(results, f"Round trip of {format_time(run['round_trip'])}", rows),
+            f"{_origin(results)}. Every packet is delayed, between members and between a client and a member. The round"
+            " trip is the measured one.",
+        ]
+    else:
+        titles = dict.fromkeys(row.table for row in rows)
+        parts = [_table(results, title, [row for row in rows if row.table == title]) for title in titles]
+        setups = [[run["peers"][name][key] for key in ("title", "version", "fsync", "via")] for name in _peers(results)]
+        parts += [table(["", "version", "a put is acknowledged after", "client"], setups), _method(results)]
+    if reasons := _missing_figures(results):
+        parts.append(f"Missing figures. {reasons}")
+    return "\n\n".join(parts) + "\n"
 
 
-def write(result: dict[str, Any], rows: Sequence[Row], out: Path) -> None:
-    out.mkdir(parents=True, exist_ok=True)
-    (out / "peers.md").write_text(markdown(result, rows), encoding="utf-8")
-    (out / "peers.json").write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-    plot(result, rows, out / "peers.svg")
-
-
-def plot(result: Mapping[str, Any], rows: Sequence[Row], file: Path) -> None:
-    try:
-        import matplotlib
-
-        matplotlib.use("svg")
-        import matplotlib.pyplot as plt
-    except ImportError:
-        print("matplotlib is not installed: no plot (pip install matplotlib)", file=sys.stderr)
+def plot(results: Results, file: Path) -> None:
+    """Draw a panel for each row, with a bar for each system."""
+    panels = []
+    for row in measured_rows(results):
+        medians = {peer: value for peer in _peers(results) if (value := results.median(peer, row.name, row.figure))}
+        if medians and row.variant_of is None:
+            panels.append((row, medians))
+    if not panels or (plt := pyplot(font_size=9)) is None:
         return
-    matplotlib.rcParams.update({"svg.hashsalt": "quorate", "svg.fonttype": "none", "font.size": 9})
-    seen, peers = medians(result), result["peers"]
-    names = ordered(peers)
-    there = {row for name in names for row in seen.get(name, {})}
-    drawn = [row for row in rows if row.name in there]
-    if not drawn:
-        return
-    across = 2
-    down = -(-len(drawn) // across)
-    figure, grid = plt.subplots(down, across, figsize=(11, 1.9 * down), squeeze=False)
-    for axes in grid.flat[len(drawn) :]:
+    height = -(-len(panels) // 2)
+    figure, grid = plt.subplots(height, 2, figsize=(11, 1.9 * height), squeeze=False)
+    for axes in grid.flat[len(panels) :]:
         axes.set_visible(False)
-    for axes, row in zip(grid.flat, drawn, strict=False):
-        having = [name for name in names if seen.get(name, {}).get(row.name, {}).get(row.figure)]
-        values = [seen[name][row.name][row.figure] for name in having]
-        axes.barh(range(len(having)), values, color=["#27496d" if name in US else "#a9c4e0" for name in having])
-        for place, (name, value) in enumerate(zip(having, values, strict=True)):
-            axes.text(value, place, f" {shown(row, seen[name][row.name])}", va="center", fontsize=7)
-        axes.set_yticks(range(len(having)), [peers[name]["title"] for name in having], fontsize=7)
+    for axes, (row, medians) in zip(grid.flat, panels, strict=False):
+        colors = ["#27496d" if peer in QUORATE else "#a9c4e0" for peer in medians]
+        axes.barh(range(len(medians)), list(medians.values()), color=colors)
+        for position, (peer, value) in enumerate(medians.items()):
+            axes.text(value, position, f" {cell(results, peer, row)}", va="center", fontsize=7)
+        axes.set_yticks(range(len(medians)), [results.run["peers"][peer]["title"] for peer in medians], fontsize=7)
         axes.invert_yaxis()
         axes.set_xscale("log")
         axes.set_xticks([])
         axes.minorticks_off()
-        if values:
-            axes.set_xlim(min(values) / 3, max(values) * 30)
-        better = "longer is better" if row.more else "shorter is better"
-        axes.set_title(f"{row.group}: {row.title} ({better})", fontsize=8, loc="left")
+        axes.set_xlim(min(medians.values()) / 3, max(medians.values()) * 30)
+        better = "longer" if row.figure == "rate" else "shorter"
+        axes.set_title(f"{row.table}: {row.title} ({better} is better)", fontsize=8, loc="left")
         axes.spines[["top", "right", "bottom"]].set_visible(False)
-    figure.tight_layout()
-    figure.savefig(file, metadata={"Date": None})
-    plt.close(figure)
+    save_plot(figure, file)

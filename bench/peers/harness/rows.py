@@ -1,108 +1,125 @@
-"""What is measured of each peer, in the order in which a turn measures it. Knows no peer."""
+"""The measurements, which are the same for every system."""
 
 from __future__ import annotations
 
+import enum
 import random
 import signal
-from collections.abc import Callable, Mapping
+import statistics
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
-from members import Running
+from common.workloads import p99
+from peers.harness.members import Deployment, PeerFailed
 
-
-@dataclass(frozen=True)
-class Effort:
-    """How long a turn takes: seconds of each measurement."""
-
-    turn: float
-    rest: float
-    settle: float
+Figures = dict[str, Any]
+Measure = Callable[[Deployment, float], Figures | None]
+"""Measures a system for about so many seconds. Returns None if the system does not support the row."""
 
 
-Figures = Mapping[str, float]
-Measure = Callable[[Running, Effort], "Figures | None"]
+class Phase(enum.IntEnum):
+    """The order of a turn. Each phase may leave work behind that would disturb the earlier ones."""
+
+    LATENCY = 0
+    CONTENTION = 1
+    THROUGHPUT = 2
+    IDLE = 3
+    LARGE = 4
+    """Measured only on request, because large values stay in the members' memory."""
+    FAILURE = 5
 
 
 @dataclass(frozen=True)
 class Row:
-    """A column of a table, and a panel of the plot.
-
-    ``group``: which table. ``kind``: which of the peer's ``without`` it falls under. ``figure``: the number that ratios
-    are of. ``more``: the greater one is the better one. ``unit``: how figures are shown. ``extra``: measured only if it
-    is named, because members that keep large values in memory would change the rows that follow.
-    """
+    """One measurement: a column of a table, and a panel of the plot."""
 
     name: str
-    group: str
+    table: str
     title: str
     measure: Measure
     kind: str
-    figure: str = "p50"
-    more: bool = False
-    unit: str = "time"
-    extra: bool = False
+    """The key under which `Peer.without` excludes this row."""
+    phase: Phase
+    figure: Literal["p50", "rate", "percent"] = "p50"
+    """The figure that ratios and spreads refer to."""
+    variant_of: str | None = None
+    """The row in whose column this one is shown, on a line of its own."""
 
 
-def _asked(do: str, share: float = 1.0, **arguments: Any) -> Measure:
-    return lambda running, effort: running.main.ask(do, seconds=effort.turn * share, **arguments)
+def _figures(samples: dict[str, Any] | None) -> Figures | None:
+    if samples is None:
+        return None
+    times = samples["times"]
+    if not times:
+        raise PeerFailed("no operation finished in time")
+    rate = len(times) / samples["elapsed"] if samples["elapsed"] else 0.0
+    return {"count": len(times), "p50": statistics.median(times), "p99": p99(times), "rate": rate, "times": times}
 
 
-def _rest(running: Running, effort: Effort) -> Figures:
-    running.rest(effort.settle)
-    return running.rest(effort.rest)
+def _command(name: str, share: float = 1.0, **arguments: Any) -> Measure:
+    """Run a command in the main client. Fast operations get enough samples in a ``share`` of the time."""
+    return lambda deployment, seconds: _figures(deployment.main.call(name, seconds=seconds * share, **arguments))
 
 
-def _inherited(running: Running, effort: Effort) -> Figures | None:
-    holder = running.beside()
-    holder.ask("hold", name="inherited")
-    delay = random.uniform(0.3, 1.0)
-    found: Figures | None = running.main.ask("inherit", name="inherited", holder=holder.process.pid, delay=delay)
-    for member, each in running.inside.items():
-        if each is holder:
-            running.restart(member)
-    return found
+def _idle(deployment: Deployment, seconds: float) -> Figures:
+    deployment.usage(seconds / 2)  # the members finish the work of the previous row
+    return deployment.usage(seconds)
 
 
-def _struck(number: int) -> Measure:
-    """The leader is struck, and a client that knew of nothing goes on; embedded: a client in another member."""
+def _kill_holder(deployment: Deployment, seconds: float) -> Figures | None:
+    holder = deployment.extra_client(deployment.leader())
+    holder.call("hold", name="inherited")
+    delay = random.uniform(0.2, 0.9)  # at a random point between two renewals of the lease
+    samples = deployment.main.call("kill_holder", name="inherited", pid=holder.process.pid, delay=delay)
+    for member, process in deployment.embedded.items():
+        if process is holder:
+            deployment.restart(member)
+    return _figures(samples)
 
-    def measure(running: Running, effort: Effort) -> Figures | None:
-        leader = running.lasting_leader()
-        client = running.beside()
-        found: Figures | None = client.ask("strike", member=running.pid(leader), number=int(number), leader=leader)
+
+def _signal_leader(number: signal.Signals) -> Measure:
+    def measure(deployment: Deployment, seconds: float) -> Figures | None:
+        leader = deployment.stable_leader()
+        client = deployment.extra_client(leader)
+        samples = client.call("signal_leader", leader=leader, pid=deployment.pid(leader), signal_number=number)
         if number == signal.SIGKILL:
-            running.restart(leader)
-        return found
+            deployment.restart(leader)
+        return _figures(samples)
 
     return measure
 
 
-PUTS, READS, LOCKS, GROWTH, FAILURES = (
-    "Durable puts",
-    "Reads, and rest",
-    "The lock of each library",
-    "Large values, and many who wait",
-    "Failures",
-)
+PUTS = "Durable puts"
+READS = "Reads, and idle cost"
+LOCKS = "The lock of each library"
+LARGE = "Large values and long queues"
+FAILURES = "Failures"
+
+# fmt: off
 ROWS = [
-    Row("put", PUTS, "one at a time, p50 / p99", _asked("put"), "put"),
-    Row("put-64", PUTS, "64 outstanding, puts/s", _asked("flood", window=64), "put", "rate", True, "rate"),
-    Row("put-1024", PUTS, "1,024 outstanding, puts/s", _asked("flood", window=1024), "put", "rate", True, "rate"),
-    Row("read", READS, "linearizable, p50 / p99", _asked("read", 0.5), "read"),
-    Row("local", READS, "local, p50 / p99", _asked("local", 0.3), "local"),
-    Row("lock", LOCKS, "acquire + release, p50 / p99", _asked("lock"), "lock"),
-    Row("lock-aio", LOCKS, "the same in asyncio", _asked("lock_in_tasks"), "lock-aio"),
-    Row("contend-2", LOCKS, "hand-over, 2 contenders, p50 / p99", _asked("contend", contenders=2), "contend"),
-    Row("contend-8", LOCKS, "hand-over, 8", _asked("contend", contenders=8), "contend"),
-    Row("contend-64", LOCKS, "hand-over, 64", _asked("contend", contenders=64), "contend"),
-    Row("contend-512", GROWTH, "hand-over, 512 contenders", _asked("contend", contenders=512), "contend", extra=True),
-    Row("put-10k", GROWTH, "put of 10 kB, p50 / p99", _asked("put", size=10_000), "put", extra=True),
-    Row("put-100k", GROWTH, "100 kB", _asked("put", size=100_000), "put", extra=True),
-    Row("put-1m", GROWTH, "1 MB", _asked("put", size=1_000_000), "put", extra=True),
-    Row("rest", READS, "all members at rest: % of a core, MiB", _rest, "rest", "percent", unit="rest"),
-    Row("inherited", FAILURES, "holder of a lock killed → next holder", _inherited, "inherited", unit="one"),
-    Row("killed", FAILURES, "leader killed → next put", _struck(signal.SIGKILL), "killed", unit="one"),
-    Row("paused", FAILURES, "leader paused → next put", _struck(signal.SIGSTOP), "paused", unit="one"),
+    Row("put", PUTS, "one put at a time, p50 / p99", _command("put"), "put", Phase.LATENCY),
+    Row("put-64", PUTS, "64 outstanding, puts/s", _command("flood", 0.8, window=64), "put", Phase.THROUGHPUT, "rate"),
+    Row("put-1024", PUTS, "1,024 outstanding, puts/s", _command("flood", 0.8, window=1024), "put", Phase.THROUGHPUT,
+        "rate"),
+    Row("read", READS, "linearizable, p50 / p99", _command("read", 0.3), "read", Phase.LATENCY),
+    Row("local", READS, "local, p50 / p99", _command("read_local", 0.15), "local", Phase.LATENCY),
+    Row("lock", LOCKS, "acquire + release, p50 / p99", _command("lock"), "lock", Phase.LATENCY),
+    Row("lock-background", LOCKS, "`background_release=True`", _command("background_lock"), "lock", Phase.LATENCY,
+        variant_of="lock"),
+    Row("lock-aio", LOCKS, "in asyncio", _command("lock_in_asyncio"), "lock-aio", Phase.LATENCY),
+    Row("contend-2", LOCKS, "hand-over, 2 contenders", _command("contend", 0.5, contenders=2), "contend",
+        Phase.CONTENTION),
+    Row("contend-8", LOCKS, "hand-over, 8", _command("contend", 0.5, contenders=8), "contend", Phase.CONTENTION),
+    Row("contend-64", LOCKS, "hand-over, 64", _command("contend", 0.5, contenders=64), "contend", Phase.CONTENTION),
+    Row("contend-512", LARGE, "hand-over, 512 contenders", _command("contend", contenders=512), "contend", Phase.LARGE),
+    Row("put-10k", LARGE, "put of 10 kB, p50 / p99", _command("put", size=10_000), "put", Phase.LARGE),
+    Row("put-100k", LARGE, "100 kB", _command("put", size=100_000), "put", Phase.LARGE),
+    Row("put-1m", LARGE, "1 MB", _command("put", size=1_000_000), "put", Phase.LARGE),
+    Row("rest", READS, "all members idle: % of a core, MiB", _idle, "rest", Phase.IDLE, "percent"),
+    Row("inherited", FAILURES, "lock holder killed → next holder", _kill_holder, "inherited", Phase.FAILURE),
+    Row("killed", FAILURES, "leader killed → next put", _signal_leader(signal.SIGKILL), "killed", Phase.FAILURE),
+    # This row comes last, because it leaves the leader paused.
+    Row("paused", FAILURES, "leader paused → next put", _signal_leader(signal.SIGSTOP), "paused", Phase.FAILURE),
 ]
-"""The last one leaves its cluster behind as nothing else could use it."""
+# fmt: on

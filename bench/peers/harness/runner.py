@@ -1,14 +1,12 @@
-"""Quorate beside etcd, ZooKeeper, Consul, Redis and PySyncObj, in one run on one machine.
+"""Compare Quorate with etcd, ZooKeeper, Consul, Redis and PySyncObj in one run on one machine.
 
     pip install '.[bench,peers]' && python bench/peers/run.py
 
-Runs the peers that are there, names the others and how to get them, and installs nothing. Three members of each on
-loopback (Redis: one server), in a new folder, on ports that the system chose; one client in one process of Python.
-A turn starts a peer, measures every row of it alone on the machine, and ends it; rounds of all peers take turns (A B A
-B) until the minutes are over, and figures are medians of the rounds. The floor (`bench/floor.c`) takes its turn too.
-Writes Markdown, JSON and SVG into `bench/results`, which `docs/benchmarks.md` includes.
+Measures the systems that are installed and says how to get the others. In each round, every system has a turn: its
+three members (Redis: one) start in a new folder, one Python client measures all rows, and the members are killed.
 
-`--list` says what is there and what is not; `--quick` looks whether all works, and its figures count for nothing.
+A run of all systems and rows writes Markdown, JSON and SVG to bench/results, which the manual includes. A run with
+--peers, --rows or --quick writes files only with --out.
 """
 
 from __future__ import annotations
@@ -16,115 +14,196 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-HERE = Path(__file__).parent
-sys.path[:0] = [str(HERE), str(HERE.parent)]
+from common.floor import Floor
+from common.output import machine
+from common.processes import BENCH
+from common.workloads import p99
+from peers.harness import report
+from peers.harness.contract import Peer
+from peers.harness.members import Deployment, PeerFailed
+from peers.harness.network import delayed_network, measure_round_trip
+from peers.harness.ratios import before_and_after, ratios
+from peers.harness.results import BEFORE, QUORATE, Results
+from peers.harness.rows import ROWS, Figures, Phase, Row
+from peers.systems import PEERS
+from peers.systems.quorate import Quorate
 
-import report  # noqa: E402
-from beside import Floor, machine  # noqa: E402
-from contract import Peer, found_peers  # noqa: E402
-from members import Failed, Running  # noqa: E402
-from rows import ROWS, Effort, Row  # noqa: E402
+RESULTS = BENCH / "results"
+FLOOR_WINDOWS = {"put": 1, "put-64": 64, "put-1024": 1024}
+DELAYED_ROWS = ("put", "put-64", "lock", "lock-background", "contend-8")
+"""The default rows with --round-trip. They fit into one table."""
 
-RESULTS = HERE.parent / "results"
-FLOORS = {"put": 1, "put-64": 64, "put-1024": 1024}
-"""The window of the floor beside each row."""
+Named = TypeVar("Named", Peer, Row)
 
 
-def say(what: str) -> None:
-    print(what, file=sys.stderr, flush=True)
+def log(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
 
 
-def chosen(names: Sequence[str], there: Sequence[Any], what: str) -> list[Any]:
-    """Those named, in the order of the table; all if none is."""
-    known = [each.name for each in there]
+def select(names: Sequence[str], choices: Sequence[Named], noun: str) -> list[Named]:
+    """Return the choices with these names, or all of them if there are no names."""
+    known = [choice.name for choice in choices]
     for name in names:
         if name not in known:
-            raise SystemExit(f"there is no {what} {name!r}; there are {', '.join(known)}")
-    return [each for each in there if not names or each.name in names]
+            raise SystemExit(f"unknown {noun} {name!r}: expected one of {', '.join(known)}")
+    return [choice for choice in choices if not names or choice.name in names]
 
 
-def present(peers: Sequence[Peer]) -> list[Peer]:
-    """Those that can run; of the others, says what is missing and how to get it."""
-    able = []
+def installed(peers: Sequence[Peer]) -> list[Peer]:
+    """Return the systems that can run here, and log what the others lack."""
+    available = []
     for peer in peers:
-        missing = peer.missing()
-        if missing:
-            say(f"{peer.name}: left out, because there is missing:")
-            for each in missing:
-                say(f"    {each.what}; to get it: {each.how}")
+        if missing := peer.missing():
+            log("\n    ".join([f"{peer.name}: skipped, because it needs", *missing]))
         else:
-            able.append(peer)
-            say(f"{peer.name}: {peer.version()}")
-    return able
+            available.append(peer)
+            log(f"{peer.name}: {peer.version()}")
+    return available
 
 
-def turn(peer: Peer, rows: Sequence[Row], effort: Effort, folder: Path) -> dict[str, dict[str, float]]:
-    """Starts a peer, measures what it has, and ends it. What fails is said and left out."""
-    found: dict[str, dict[str, float]] = {}
-    begin = time.monotonic()
+class Run:
+    """The rounds of one run."""
+
+    def __init__(self, peers: Sequence[Peer], rows: Sequence[Row], options: argparse.Namespace, folder: Path) -> None:
+        self.peers, self.options, self.folder = peers, options, folder
+        self.rows = sorted(rows, key=lambda row: row.phase)
+        self.floor = None if options.no_floor else self._compile_floor()
+        self.rounds: list[dict[str, Any]] = []
+        self.times: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        """The samples of all rounds, by system and row."""
+
+    def measure(self) -> None:
+        start = time.monotonic()
+        longest = 0.0
+        while True:
+            round_start = time.monotonic()
+            log(f"round {len(self.rounds) + 1}, {round_start - start:.0f} s after the start")
+            self.rounds.append(self._round())
+            longest = max(longest, time.monotonic() - round_start)
+            if self.options.minutes is None:
+                if len(self.rounds) == self.options.rounds:
+                    return
+            elif time.monotonic() - start + longest > self.options.minutes * 60:
+                return
+
+    def pooled_p99(self) -> dict[str, dict[str, float]]:
+        return {name: {row: p99(times) for row, times in rows.items() if times} for name, rows in self.times.items()}
+
+    def _round(self) -> dict[str, Any]:
+        figures: dict[str, Any] = {"loads": [], "floor": {}, "peers": {}}
+
+        def take_turn(name: str, peer: Peer) -> None:
+            figures["loads"].append(round(os.getloadavg()[0], 2))
+            figures["peers"][name] = self._turn(name, peer)
+
+        for peer in self.peers:
+            if isinstance(peer, Quorate):
+                builds = [(peer.name, peer)]
+                if self.options.before:
+                    builds.append((BEFORE + peer.name, peer.with_python(self.options.before)))
+                for name, build in builds[:: -1 if len(self.rounds) % 2 else 1]:  # neither build is always first
+                    take_turn(name, build)
+        figures["floor"] = self._measure_floor()  # close in time to Quorate, because the speed of disks varies
+        for peer in self.peers:
+            if not isinstance(peer, Quorate):
+                take_turn(peer.name, peer)
+        return figures
+
+    def _is_due(self, name: str, peer: Peer, row: Row) -> bool:
+        if row.kind in peer.without or (name.startswith(BEFORE) and row.phase in (Phase.IDLE, Phase.FAILURE)):
+            return False
+        return row.phase is not Phase.FAILURE or sum(self.times[name][row.name]) < float(self.options.outage)
+
+    def _turn(self, name: str, peer: Peer) -> dict[str, Figures]:
+        """Start a system, measure its rows, and kill it. A row that fails is logged and left out."""
+        rows = [row for row in self.rows if self._is_due(name, peer, row)]
+        turn: dict[str, Figures] = {}
+        if not rows:
+            return turn
+        start = time.monotonic()
+        folder = self.folder / f"{name.replace(':', '-')}-{len(self.rounds)}"
+        try:
+            with Deployment(peer, folder) as deployment:
+                deployment.main.call("warm", seconds=0.1 if self.options.quick else peer.warm_seconds)
+                if not self.options.quick:
+                    deployment.settle()
+                for row in rows:
+                    try:
+                        figures = row.measure(deployment, self.options.turn)
+                    except PeerFailed as error:
+                        log(f"  {name}, {row.name} failed: {error}")
+                        continue
+                    if figures is not None:
+                        times = figures.pop("times", [])
+                        if row.figure == "p50":
+                            self.times[name][row.name] += times
+                        turn[row.name] = figures
+        except PeerFailed as error:
+            last_lines = (folder / "log").read_text(errors="replace").strip().splitlines()[-5:]
+            log("\n    ".join([f"  {name} failed: {error}", *last_lines]))
+        cells = (f"{r.name} {report.format_figure(r, turn[r.name][r.figure])}" for r in rows if r.name in turn)
+        log(f"  {name}, {time.monotonic() - start:.1f} s: {', '.join(cells)}")
+        return turn
+
+    def _compile_floor(self) -> Floor | None:
+        try:
+            return Floor(self.folder)
+        except (OSError, subprocess.CalledProcessError):
+            log("floor: skipped, because it needs a C compiler (cc, or the one in CC): apt install gcc")
+            return None
+
+    def _measure_floor(self) -> dict[str, Figures]:
+        turn: dict[str, Figures] = {}
+        commits = 100 if self.options.quick else 200 if self.options.round_trip else 1000
+        for row in self.rows:
+            if self.floor is not None and (window := FLOOR_WINDOWS.get(row.name)):
+                figures = self.floor.run(window, commits * min(window, 256))
+                times = {name: figures[f"{name}_us"] / 1e6 for name in ("p50", "p99")}
+                turn[row.name] = {"count": figures["count"], "rate": figures["rate"], **times}
+                turn["disk"] = {name: figures[name] / 1e6 for name in ("sync_p50_us", "sync_p99_us", "echo_p50_us")}
+        return turn
+
+
+def current_commit() -> str:
+    """Return the commit of this working tree, followed by `+` if the tree has changes."""
+    command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
     try:
-        with Running(peer, folder) as running:
-            running.main.ask("warm", seconds=max(peer.warm_seconds, effort.turn / 4))
-            for row in rows:
-                if row.kind in peer.without:
-                    continue
-                try:
-                    figures = row.measure(running, effort)
-                except Failed as error:
-                    say(f"  {peer.name}, {row.name}: {error}")
-                    if running.main.process.poll() is not None:
-                        raise
-                    continue
-                if figures is not None:
-                    found[row.name] = dict(figures)
-    except Failed as error:
-        say(f"  {peer.name}: {error}; see its own words above or in the log")
-        log = folder / "log"
-        if log.exists():
-            say("    " + "\n    ".join(log.read_text(errors="replace").strip().splitlines()[-5:]))
-    shown = ", ".join(f"{name} {report.shown(row_of(name), figures)}" for name, figures in found.items())
-    say(f"  {peer.name}, {time.monotonic() - begin:.0f} s: {shown}")
-    return found
+        return subprocess.run(command, cwd=BENCH, capture_output=True, text=True).stdout.strip() or "unknown"
+    except OSError:
+        return "unknown"
 
 
-def row_of(name: str) -> Row:
-    return next(each for each in ROWS if each.name == name)
-
-
-def compiled(folder: str) -> Floor | None:
-    try:
-        return Floor(folder)
-    except (OSError, subprocess.CalledProcessError):
-        say("floor: left out, because there is no C compiler (cc, or what CC names); to get it: apt install gcc")
-        return None
-
-
-def floors(floor: Floor | None, count: int) -> dict[str, dict[str, float]]:
-    found: dict[str, dict[str, float]] = {}
-    if floor is None:
-        return found
-    for name, window in FLOORS.items():
-        said = floor.run(window, count * min(window, 64))
-        found[name] = {"p50": said["p50_us"] / 1e6, "p99": said["p99_us"] / 1e6, "rate": said["rate"]}
-        found["disk"] = {name: said[name] / 1e6 for name in ("sync_p50_us", "sync_p99_us", "echo_p50_us")}
-    return found
+def command_line(options: argparse.Namespace) -> str:
+    """Return the command that repeats the page, without the options that name paths on this machine."""
+    words = ["python bench/peers/run.py"]
+    if options.quick:
+        words.append("--quick")
+    defaults = parse_arguments(words[1:])
+    for name in ("round_trip", "rounds", "minutes", "turn", "outage", "peers", "rows"):
+        value = getattr(options, name)
+        if value != getattr(defaults, name):
+            words += [f"--{name.replace('_', '-')}", *(value if isinstance(value, list) else [f"{value:g}"])]
+    return " ".join(words)
 
 
 def measure(peers: Sequence[Peer], rows: Sequence[Row], options: argparse.Namespace) -> dict[str, Any]:
-    effort = Effort(turn=0.2, rest=0.5, settle=0.2) if options.quick else Effort(options.turn, 1.0, 0.5)
-    begin = time.monotonic()
-    found: dict[str, Any] = {
+    start = time.monotonic()
+    result: dict[str, Any] = {
+        "command": command_line(options),
+        "commit": current_commit(),
         "machine": machine(),
-        "seconds": {"turn": effort.turn},
         "peers": {
             peer.name: {
                 "title": peer.title,
@@ -136,73 +215,98 @@ def measure(peers: Sequence[Peer], rows: Sequence[Row], options: argparse.Namesp
             for peer in peers
         },
         "rows": [row.name for row in rows],
-        "rounds": [],
     }
-    with tempfile.TemporaryDirectory(prefix="bench-peers-", dir=options.dir or ".", ignore_cleanup_errors=True) as name:
-        folder = Path(name).resolve()
-        floor = None if options.no_floor else compiled(str(folder))
-        longest = 0.0
-        while True:
-            started, number = time.monotonic(), len(found["rounds"])
-            say(f"round {number + 1}, {started - begin:.0f} s after the start, load {os.getloadavg()[0]:.1f}")
-            now: dict[str, Any] = {"loads": [], "floor": floors(floor, 100 if options.quick else 1000), "peers": {}}
-            for peer in peers:
-                now["loads"].append(round(os.getloadavg()[0], 2))
-                now["peers"][peer.name] = turn(peer, rows, effort, folder / f"{peer.name}-{number}")
-            found["rounds"].append(now)
-            longest = max(longest, time.monotonic() - started)
-            if options.quick or time.monotonic() - begin + longest > options.minutes * 60:
-                break
-    found["seconds"]["all"] = round(time.monotonic() - begin)
-    return found
+    with ExitStack() as stack:
+        temporary = tempfile.TemporaryDirectory(prefix="bench-peers-", dir=options.dir, ignore_cleanup_errors=True)
+        folder = Path(stack.enter_context(temporary)).resolve()
+        if options.round_trip:
+            stack.enter_context(delayed_network(options.round_trip / 1e3, folder))
+            result["round_trip"] = measure_round_trip()
+            log(f"measured round trip: {report.format_time(result['round_trip'])}")
+        run = Run(peers, rows, options, folder)
+        run.measure()
+    seconds = {"turn": options.turn, "outage": options.outage, "all": round(time.monotonic() - start)}
+    return {**result, "seconds": seconds, "p99": run.pooled_p99(), "rounds": run.rounds}
 
 
-def arguments() -> argparse.ArgumentParser:
+def write(results: Results, folder: Path) -> None:
+    is_delayed = "round_trip" in results.run
+    stem = folder / ("peers-delayed" if is_delayed else "peers")
+    folder.mkdir(parents=True, exist_ok=True)
+    stem.with_suffix(".json").write_text(json.dumps(results.run, indent=1) + "\n", encoding="utf-8")
+    stem.with_suffix(".md").write_text(report.page(results), encoding="utf-8")
+    if not is_delayed:
+        report.plot(results, stem.with_suffix(".svg"))
+
+
+def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", nargs="+", default=[], metavar="NAME", help="only these")
-    parser.add_argument("--rows", nargs="+", default=[], metavar="NAME", help="only these")
-    parser.add_argument("--minutes", type=float, default=6.0, help="as many rounds as fit into them, at least one")
-    parser.add_argument("--turn", type=float, default=0.4, help="seconds of one measurement of one peer in one round")
-    parser.add_argument("--quick", action="store_true", help="one short round; writes no results without --out")
-    parser.add_argument(
-        "--dir", default=None, help="where members and floor keep their data (default: a new folder here)"
-    )
-    parser.add_argument("--out", type=Path, default=None, help=f"folder for the results (default: {RESULTS})")
-    parser.add_argument(
-        "--list", action="store_true", help="says what is there and what is missing, and measures nothing"
-    )
-    parser.add_argument("--no-floor", action="store_true", help="without bench/floor.c, which needs a C compiler")
-    parser.add_argument(
-        "--from", type=Path, dest="source", help="draws table and plot of a JSON of an earlier run again, beside it"
-    )
-    return parser
+    add = parser.add_argument
+    add("--peers", nargs="+", default=[], metavar="NAME", help=", ".join(peer.name for peer in PEERS))
+    add("--rows", nargs="+", default=[], metavar="NAME", help=", ".join(row.name for row in ROWS))
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--rounds", type=int, help="default: 5")
+    length.add_argument("--minutes", type=float, help="run as many rounds as fit into this time, and at least one")
+    add("--turn", type=float, metavar="SECONDS", help="length of one measurement (default: 0.5)")
+    add("--outage", type=float, default=1.5, metavar="SECONDS",
+        help="stop repeating a failure of a system when its outages add up to this (default: 1.5)")  # fmt: skip
+    add("--round-trip", type=float, metavar="MS", help="delay all packets, as if each process had its own host (Linux)")
+    add("--before", metavar="PYTHON", help="also measure the build of Quorate in this Python, in turns with this one")
+    add("--quick", action="store_true", help="check that everything works, in one short round")
+    add("--dir", default=".", help="where the members and the floor write (default: a new folder here)")
+    add("--out", type=Path, help="folder for the results")
+    add("--list", action="store_true", help="only show which systems are installed")
+    add("--no-floor", action="store_true", help="skip the floor, which needs a C compiler")
+    add("--from", type=Path, dest="source", metavar="JSON", help="write the page and the plot of an earlier run again")
+    options = parser.parse_args(arguments)
+    for name in ("rounds", "minutes", "turn", "outage", "round_trip"):
+        if (value := getattr(options, name)) is not None and not 0 < value < float("inf"):
+            parser.error(f"invalid --{name.replace('_', '-')} {value:g}: expected a positive number")
+    options.rounds = options.rounds or (1 if options.quick else 5)
+    options.turn = options.turn or (0.2 if options.quick else 0.5)
+    if options.before:
+        if (python := shutil.which(options.before)) is None:
+            parser.error(f"invalid --before {options.before!r}: expected a Python in which Quorate is installed")
+        options.before = os.path.abspath(python)  # without resolving links, which would leave a virtual environment
+    return options
 
 
-def main() -> None:
-    options = arguments().parse_args()
-    # Whoever ends this by SIGTERM ends its members too.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(143))
+def check_before(python: str, peers: Sequence[Peer]) -> None:
+    """Log where the other build is, because PYTHONPATH can make both interpreters import the same one."""
+    if not any(peer.name in QUORATE for peer in peers):
+        raise SystemExit(f"--before compares builds of Quorate: add {' or '.join(QUORATE)} to --peers")
+    command = [python, "-c", "import quorate; print(quorate.__version__, 'in', quorate.__path__[0])"]
+    located = subprocess.run(command, stdout=subprocess.PIPE, text=True)
+    if located.returncode:
+        raise SystemExit(f"cannot import Quorate in {python}: install the build to compare with there")
+    log(f"before: {located.stdout.strip()}")
+
+
+def run(options: argparse.Namespace) -> None:
     if options.source:
         result = json.loads(options.source.read_text(encoding="utf-8"))
+        default_out = options.source.parent
     else:
-        rows = [row for row in chosen(options.rows, ROWS, "row") if options.rows or not row.extra]
-        peers = present(chosen(options.peers, found_peers(), "peer"))
-        peers.sort(key=lambda peer: peer.name not in report.US)  # next to the floor, which ratios are taken of
+        default_rows = DELAYED_ROWS if options.round_trip else [r.name for r in ROWS if r.phase is not Phase.LARGE]
+        rows = select(options.rows or default_rows, ROWS, "row")
+        peers = installed(select(options.peers, PEERS, "peer"))
         if options.list:
             return
         if not peers:
-            raise SystemExit("nothing to measure")
-        commit = report.commit()
-        command = "python bench/peers/run.py" + (f" --minutes {options.minutes:g}" if not options.quick else " --quick")
-        result = {"command": command, "commit": commit, **measure(peers, rows, options)}
-    out = options.out or (options.source.parent if options.source else None if options.quick else RESULTS)
-    if out is not None:
-        report.write(result, ROWS, out)
-    print(report.markdown(result, ROWS))
+            raise SystemExit("none of these systems is installed: see above for how to get them")
+        if options.before:
+            check_before(options.before, peers)
+        result = measure(peers, rows, options)
+        default_out = None if options.quick or options.peers or options.rows else RESULTS
+    results = Results(result)
+    if out := options.out or default_out:
+        write(results, out)
+    print(*filter(None, [report.page(results).strip(), before_and_after(results), ratios(results)]), sep="\n\n")
 
 
-if __name__ == "__main__":
+def main() -> None:
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # unwinds, and so removes the data
     try:
-        main()
+        run(parse_arguments(sys.argv[1:]))
     except KeyboardInterrupt:
-        raise SystemExit(130) from None
+        raise SystemExit(128 + signal.SIGINT) from None

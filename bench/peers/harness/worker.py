@@ -1,17 +1,12 @@
-"""A client of a peer as a process of its own: lines of JSON say what to measure, and it answers by such.
-
-Started by the runner (`run.py`), and ended by the end of its standard input. What libraries print goes where the
-runner's errors go. Knows the contract of a peer and no peer.
-"""
+"""The process of one client. It reads commands and writes replies as lines of JSON, until its input ends."""
 
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
-import math
 import os
 import signal
-import statistics
 import sys
 import threading
 import time
@@ -19,146 +14,137 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from contract import LEASE, Client, Peer, Place, Turn, found_peers
-from measures import PATIENCE, VALUE, key, singly
+from common.workloads import TIMEOUT, VALUE, Samples, key, repeat_for
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock
+from peers.systems import PEERS
 
-
-def told(turn: Turn) -> dict[str, float]:
-    times = sorted(turn.times)
-    if not times:
-        raise RuntimeError("nothing was done in time")
-    return {
-        "count": len(times),
-        "p50": statistics.median(times),
-        "p99": times[math.ceil(len(times) * 0.99) - 1],
-        "rate": len(times) / turn.elapsed if turn.elapsed else 0.0,
-    }
+WARM_KEYS = 64
+"""The warm-up writes this many keys, and the reads use them."""
 
 
 class Worker:
-    """What it can be told to do, each a method that takes what the line says and gives what is answered."""
+    """The commands of a client's process. A command names a method and its arguments."""
 
-    def __init__(self, peer: Peer, client: Client) -> None:
-        self.peer = peer
+    def __init__(self, client: Client) -> None:
         self.client = client
 
-    def warm(self, seconds: float) -> dict[str, float]:
-        singly(lambda number: self.client.put(key(number), VALUE), seconds / 4)
-        return told(self.client.flood(64, seconds))
+    def warm(self, seconds: float) -> None:
+        self.put(seconds / 4)
+        self.client.flood(WARM_KEYS, seconds)
 
-    def put(self, seconds: float, size: int = len(VALUE)) -> dict[str, float]:
+    def put(self, seconds: float, size: int = len(VALUE)) -> Samples:
         value = bytes(size)
-        return told(singly(lambda number: self.client.put(key(number), value), seconds))
+        return repeat_for(lambda number: self.client.put(key(number), value), seconds)
 
-    def flood(self, window: int, seconds: float) -> dict[str, float]:
-        return told(self.client.flood(window, seconds))
+    def flood(self, window: int, seconds: float) -> Samples:
+        return self.client.flood(window, seconds)
 
-    def read(self, seconds: float) -> dict[str, float]:
-        return told(singly(lambda number: self.client.read(key(number)), seconds))
+    def read(self, seconds: float) -> Samples:
+        return repeat_for(lambda number: self.client.read(key(number % WARM_KEYS)), seconds)
 
-    def local(self, seconds: float) -> dict[str, float]:
-        return told(singly(lambda number: self.client.local(key(number)), seconds))
+    def read_local(self, seconds: float) -> Samples:
+        return repeat_for(lambda number: self.client.read_local(key(number % WARM_KEYS)), seconds)
 
-    def lock(self, seconds: float) -> dict[str, float]:
-        lock = self.client.lock("lonely")
+    def lock(self, seconds: float) -> Samples:
+        return _use_uncontended(self.client.lock("threads"), seconds)
 
-        def one(number: int) -> None:
-            lock.acquire()
-            lock.release()
+    def background_lock(self, seconds: float) -> Samples:
+        return _use_uncontended(self.client.background_lock("background"), seconds)
 
-        one(0)
-        return told(singly(one, seconds))
+    def lock_in_asyncio(self, seconds: float) -> Samples:
+        return self.client.lock_in_asyncio("asyncio", seconds)
 
-    def lock_in_tasks(self, seconds: float) -> dict[str, float]:
-        return told(self.client.lock_in_tasks(seconds))
-
-    def contend(self, contenders: int, seconds: float) -> dict[str, float]:
-        return told(self.client.contend(contenders, seconds))
+    def contend(self, contenders: int, seconds: float) -> Samples:
+        return self.client.contend(f"contended-{contenders}", contenders, seconds)
 
     def leader(self) -> int | None:
         return self.client.leader()
 
     def hold(self, name: str) -> None:
-        """Takes a lock and keeps it; the process is killed with it."""
+        """Acquire a lock and keep it until this process is killed."""
         lock = self.client.lock(name)
         lock.acquire()
 
         def refresh() -> None:
             while True:
-                time.sleep(LEASE / 3)
+                time.sleep(LEASE_SECONDS / 3)
                 lock.refresh()
 
         threading.Thread(target=refresh, daemon=True).start()
 
-    def inherit(self, name: str, holder: int, delay: float) -> dict[str, float]:
-        """Waits for a lock whose holder is killed meanwhile."""
-        seen: list[float] = []
+    def kill_holder(self, name: str, pid: int, delay: float) -> Samples:
+        """Wait for a lock, kill its holder after ``delay`` seconds, and time the rest of the wait."""
+        acquired_at: list[float] = []
         lock = self.client.lock(name)
 
         def wait() -> None:
             lock.acquire()
-            seen.append(time.perf_counter())
+            acquired_at.append(time.perf_counter())
             lock.release()
 
         waiter = threading.Thread(target=wait, daemon=True)
         waiter.start()
         waiter.join(delay)
-        if seen:
-            raise RuntimeError("the lock was given away while it was held")
-        begin = time.perf_counter()
-        os.kill(holder, signal.SIGKILL)
-        waiter.join(2 * PATIENCE)
-        if not seen:
-            raise TimeoutError("the lock of a dead holder went to nobody")
-        return told(Turn([seen[0] - begin]))
+        if acquired_at:
+            raise RuntimeError("the lock was granted while another process held it")
+        start = time.perf_counter()
+        os.kill(pid, signal.SIGKILL)
+        waiter.join(2 * TIMEOUT)
+        if not acquired_at:
+            raise TimeoutError(f"the lock of a killed holder was not granted within {2 * TIMEOUT:g} s")
+        return Samples([acquired_at[0] - start])
 
-    def strike(self, member: int, number: int, leader: int) -> dict[str, float]:
-        """Signals the leader, and puts until a put is acknowledged."""
-        singly(lambda number: self.client.put(key(number), VALUE), 0.3)
+    def signal_leader(self, leader: int, pid: int, signal_number: int) -> Samples:
+        """Send a signal to the leader, and time how long it takes until a put is acknowledged."""
+        self.put(0.2)
         with contextlib.suppress(NotImplementedError):
             if self.client.leader() != leader:
-                raise RuntimeError("another one leads by now")
-        begin = time.perf_counter()
-        os.kill(member, number)
+                raise RuntimeError("the leader changed before the signal")
+        start = time.perf_counter()
+        os.kill(pid, signal_number)
         while True:
             try:
                 self.client.put("after", VALUE)
-                return told(Turn([time.perf_counter() - begin]))
+                return Samples([time.perf_counter() - start])
             except Exception:  # noqa: PERF203
-                if time.perf_counter() > begin + 2 * PATIENCE:
+                if time.perf_counter() > start + 2 * TIMEOUT:
                     raise
                 time.sleep(0.001)
 
 
-def main() -> None:
-    # Standard output is for answers alone.
-    answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the runner, which ends this
-    first = json.loads(sys.stdin.readline())
-    peer = next(each for each in found_peers() if each.name == first["peer"])
-    place = Place(Path(first["folder"]), first["ports"], first["leader"], first["me"])
+def _use_uncontended(lock: Lock, seconds: float) -> Samples:
+    lock.enter_and_exit()  # opens a session, if the library has one
+    return repeat_for(lambda _: lock.enter_and_exit(), seconds)
+
+
+def _execute(worker: Worker, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    if "seconds" in arguments:
+        gc.collect()  # a measurement pays for its own garbage, but not for that of the previous one
     try:
-        client = peer.client(place)
-        worker = Worker(peer, client)
-        print(json.dumps({"is": None}), file=answers, flush=True)
-        for line in sys.stdin:
-            asked = json.loads(line)
-            try:
-                said: dict[str, Any] = {"is": getattr(worker, asked.pop("do"))(**asked)}
-            except NotImplementedError:
-                said = {"none": True}
-            except Exception as error:
-                traceback.print_exc()
-                said = {"error": f"{type(error).__name__}: {error}"}
-            print(json.dumps(said), file=answers, flush=True)
+        result = getattr(worker, name)(**arguments)
+    except NotImplementedError:
+        return {"result": None}
     except Exception as error:
         traceback.print_exc()
-        print(json.dumps({"error": f"{type(error).__name__}: {error}"}), file=answers, flush=True)
+        return {"error": f"{type(error).__name__}: {error}"}
+    return {"result": vars(result) if isinstance(result, Samples) else result}
+
+
+def main() -> None:
+    replies = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # libraries may print, and that must not end up among the replies
+    try:
+        setup = json.loads(sys.stdin.readline())
+        peer = next(peer for peer in PEERS if peer.name == setup["peer"])
+        worker = Worker(peer.client(Layout(Path(setup["folder"]), setup["ports"], setup["leader"], setup["member"])))
+        print(json.dumps({"result": None}), file=replies, flush=True)
+        for line in sys.stdin:
+            print(json.dumps(_execute(worker, *json.loads(line))), file=replies, flush=True)
+    except Exception as error:
+        traceback.print_exc()
+        print(json.dumps({"error": f"{type(error).__name__}: {error}"}), file=replies, flush=True)
     finally:
-        # Libraries leave threads behind that would keep the process; there is nothing here that has to be kept.
-        answers.flush()
-        os._exit(0)
+        os._exit(0)  # some libraries leave threads behind that would keep the process alive
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""Consul: three servers, asked through their HTTP interface with nothing but the standard library.
+"""Consul through its HTTP API and the standard library: three servers.
 
-A lock is what Consul's documentation makes of a session and a key: acquire, else wait for the key to change, and ask
-again. Its lock delay keeps the default of 15 s, and 10 s is the least that a session may live. Knows the contract of a
-peer.
+The lock follows Consul's documentation: try to acquire a key with a session, wait for the key to change, and try again.
+The lock delay keeps its default of 15 s, and 10 s is the shortest session that Consul allows.
 """
 
 from __future__ import annotations
@@ -18,9 +17,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from contract import ATTEMPT, Client, Lock, Missing, Peer, Place, Turn, program_missing
-from measures import PATIENCE, flooded
+from common.workloads import TIMEOUT, Samples, flood_with_tasks
+from peers.harness.contract import ATTEMPT_SECONDS, Client, Layout, Lock, Peer, find_program, missing_program
 
+SERVER = "consul-1.8"
 SESSION_SECONDS = 10.0
 HTTP, RPC, SERF_LAN, SERF_WAN = range(4)
 
@@ -30,98 +30,102 @@ class ConsulError(Exception):
 
 
 class Http:
-    """One kept connection of each thread to a server."""
+    """A keep-alive connection to one server for each thread."""
 
     def __init__(self, port: int, timeout: float) -> None:
         self.port = port
         self.timeout = timeout
-        self.kept = threading.local()
+        self.state = threading.local()
 
-    def ask(self, method: str, path: str, body: bytes = b"", *, missing: bool = False) -> tuple[Any, int]:
-        """What it answers, and its index. ``missing``: that there is no such key is an answer."""
-        line = getattr(self.kept, "line", None)
-        if line is None:
-            line = self.kept.line = http.client.HTTPConnection("127.0.0.1", self.port, timeout=self.timeout)
+    def request(self, method: str, path: str, body: bytes = b"", *, missing: bool = False) -> tuple[Any, int]:
+        """Return the decoded body and the index of the response. With ``missing``, a missing key returns None."""
+        connection = getattr(self.state, "connection", None)
+        if connection is None:
+            connection = self.state.connection = http.client.HTTPConnection(
+                "127.0.0.1", self.port, timeout=self.timeout
+            )
         try:
-            line.request(method, path, body)
-            answer = line.getresponse()
-            said = answer.read()
+            connection.request(method, path, body)
+            response = connection.getresponse()
+            content = response.read()
         except (OSError, http.client.HTTPException):
-            line.close()
-            self.kept.line = None
+            connection.close()
+            self.state.connection = None
             raise
-        if answer.status == 404 and missing:
-            return None, int(answer.headers.get("X-Consul-Index", 0))
-        if answer.status != 200:
-            raise ConsulError(f"{answer.status} {said[:200]!r}")
-        return json.loads(said), int(answer.headers.get("X-Consul-Index", 0))
+        if response.status == 404 and missing:
+            return None, int(response.headers.get("X-Consul-Index", 0))
+        if response.status != 200:
+            raise ConsulError(f"{response.status} {content[:200]!r}")
+        return json.loads(content), int(response.headers.get("X-Consul-Index", 0))
 
 
 class ConsulLock(Lock):
     def __init__(self, client: ConsulClient, name: str) -> None:
-        self.http = Http(client.ports[0], 2 * PATIENCE)
+        self.http = Http(client.ports[0], 2 * TIMEOUT)
         self.path = f"/v1/kv/locks/{name}"
         options = json.dumps({"TTL": f"{SESSION_SECONDS:g}s", "Behavior": "release"}).encode()
-        self.session = self.http.ask("PUT", "/v1/session/create", options)[0]["ID"]
+        self.session = self.http.request("PUT", "/v1/session/create", options)[0]["ID"]
 
     def acquire(self) -> None:
-        while not self.http.ask("PUT", f"{self.path}?acquire={self.session}")[0]:
-            row, index = self.http.ask("GET", f"{self.path}?consistent", missing=True)
-            if row is None or not row[0].get("Session"):
-                time.sleep(0.05)  # its lock delay: held by nobody, and given to nobody
-                continue
-            self.http.ask("GET", f"{self.path}?index={index}&wait=1s", missing=True)
+        was_free = False
+        while not self.http.request("PUT", f"{self.path}?acquire={self.session}")[0]:
+            rows, index = self.http.request("GET", f"{self.path}?consistent", missing=True)
+            is_free = rows is None or not rows[0].get("Session")
+            if not is_free:
+                self.http.request("GET", f"{self.path}?index={index}&wait=1s", missing=True)
+            elif was_free:
+                time.sleep(0.05)  # refused twice although it is free, so the lock delay is running
+            was_free = is_free
 
     def release(self) -> None:
-        if not self.http.ask("PUT", f"{self.path}?release={self.session}")[0]:
-            raise ConsulError("it was not held")
+        if not self.http.request("PUT", f"{self.path}?release={self.session}")[0]:
+            raise ConsulError("the released lock was not held")
 
     def refresh(self) -> None:
-        self.http.ask("PUT", f"/v1/session/renew/{self.session}")
+        self.http.request("PUT", f"/v1/session/renew/{self.session}")
 
 
 class ConsulClient(Client):
-    def __init__(self, place: Place) -> None:
-        order = [place.leader, *(each for each in range(len(place.ports)) if each != place.leader)]
-        self.ports = [place.ports[each][HTTP] for each in order]
-        self.https = [Http(port, ATTEMPT) for port in self.ports]
+    def __init__(self, layout: Layout) -> None:
+        self.ports = layout.leader_first()
+        self.servers = [Http(port, ATTEMPT_SECONDS) for port in self.ports]
 
     def put(self, key: str, value: bytes) -> None:
         try:
-            if not self.https[0].ask("PUT", f"/v1/kv/{key}", value)[0]:
-                raise ConsulError("not put")
+            if not self.servers[0].request("PUT", f"/v1/kv/{key}", value)[0]:
+                raise ConsulError("the put was refused")
         except (OSError, http.client.HTTPException, ConsulError):
-            self.https.append(self.https.pop(0))
+            self.servers.append(self.servers.pop(0))
             raise
 
     def read(self, key: str) -> None:
-        base64.b64decode(self.https[0].ask("GET", f"/v1/kv/{key}?consistent")[0][0]["Value"])
+        base64.b64decode(self.servers[0].request("GET", f"/v1/kv/{key}?consistent")[0][0]["Value"])
 
-    def local(self, key: str) -> None:
-        base64.b64decode(self.https[0].ask("GET", f"/v1/kv/{key}?stale")[0][0]["Value"])
+    def read_local(self, key: str) -> None:
+        base64.b64decode(self.servers[0].request("GET", f"/v1/kv/{key}?stale")[0][0]["Value"])
 
-    def flood(self, window: int, seconds: float) -> Turn:
-        async def run() -> Turn:
-            lines: asyncio.LifoQueue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.LifoQueue()
-            made = [await asyncio.open_connection("127.0.0.1", self.ports[0]) for _ in range(window)]
-            for each in made:
-                lines.put_nowait(each)
+    def flood(self, window: int, seconds: float) -> Samples:
+        async def run() -> Samples:
+            idle: asyncio.LifoQueue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.LifoQueue()
+            connections = [await asyncio.open_connection("127.0.0.1", self.ports[0]) for _ in range(window)]
+            for connection in connections:
+                idle.put_nowait(connection)
 
             async def put(key: str, value: bytes) -> None:
-                reader, writer = await lines.get()
+                reader, writer = await idle.get()
                 head = f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {len(value)}\r\n\r\n"
                 writer.write(head.encode() + value)
-                answer = (await reader.readuntil(b"\r\n\r\n")).lower()
-                length = int(answer.partition(b"content-length:")[2].split(b"\r\n")[0])
-                said = await reader.readexactly(length)
-                if b" 200 " not in answer.split(b"\r\n")[0] or not said.startswith(b"true"):
-                    raise ConsulError(f"{answer[:60]!r} {said[:60]!r}")
-                lines.put_nowait((reader, writer))
+                response = (await reader.readuntil(b"\r\n\r\n")).lower()
+                length = int(response.partition(b"content-length:")[2].split(b"\r\n")[0])
+                content = await reader.readexactly(length)
+                if b" 200 " not in response.split(b"\r\n")[0] or not content.startswith(b"true"):
+                    raise ConsulError(f"{response[:60]!r} {content[:60]!r}")
+                idle.put_nowait((reader, writer))
 
             try:
-                return await flooded(put, window, seconds)
+                return await flood_with_tasks(put, window, seconds)
             finally:
-                for _, writer in made:
+                for _, writer in connections:
                     writer.close()
 
         return asyncio.run(run())
@@ -129,32 +133,32 @@ class ConsulClient(Client):
     def lock(self, name: str) -> Lock:
         return ConsulLock(self, name)
 
-    def close(self) -> None:
-        pass
-
 
 class Consul(Peer):
     name = "consul"
     title = "Consul"
     fsync = "fsync on a majority"
-    via = f"HTTP; session of {SESSION_SECONDS:g} s, lock delay 15 s"
-    ports_each = 4
-    without: Mapping[str, str] = {"lock-aio": "asked by threads alone"}
+    via = f"HTTP, raft_multiplier 1; session of {SESSION_SECONDS:g} s, lock delay 15 s"
+    ports_per_member = 4
+    without: Mapping[str, str] = {"lock-aio": "no asyncio lock"}
 
-    def missing(self) -> Sequence[Missing]:
-        return program_missing("consul", "its makers' packages (developer.hashicorp.com/consul/install), on PATH")
+    def missing(self) -> list[str]:
+        return missing_program("consul", "see developer.hashicorp.com/consul/install", SERVER)
 
     def version(self) -> str:
-        said = subprocess.run(["consul", "version"], capture_output=True, text=True, check=True).stdout
-        return said.split()[1].removeprefix("v")
+        output = subprocess.run(
+            [str(find_program("consul", SERVER)), "version"], capture_output=True, text=True, check=True
+        ).stdout
+        return output.split()[1].removeprefix("v")
 
-    def prepare(self, place: Place) -> None:
-        for member, ports in enumerate(place.ports):
+    def prepare(self, layout: Layout) -> None:
+        has_grpc_tls = tuple(map(int, self.version().split(".")[:2])) >= (1, 14)
+        for member, ports in enumerate(layout.ports):
             settings = {
                 "server": True,
                 "bootstrap_expect": self.members,
                 "node_name": f"m{member}",
-                "data_dir": str(place.folder / f"m{member}"),
+                "data_dir": str(layout.folder / f"m{member}"),
                 "bind_addr": "127.0.0.1",
                 "client_addr": "127.0.0.1",
                 "ports": {
@@ -163,32 +167,30 @@ class Consul(Peer):
                     "serf_lan": ports[SERF_LAN],
                     "serf_wan": ports[SERF_WAN],
                     "dns": -1,
-                    "grpc_tls": -1,
+                    **({"grpc_tls": -1} if has_grpc_tls else {}),
                 },
-                "retry_join": [f"127.0.0.1:{each[SERF_LAN]}" for each in place.ports],
-                "retry_interval": "1s",
+                "retry_join": [f"127.0.0.1:{other[SERF_LAN]}" for other in layout.ports if other != ports],
+                "retry_interval": "200ms",
                 "limits": {"http_max_conns_per_client": 4096},
                 "performance": {"raft_multiplier": 1},
                 "disable_update_check": True,
                 "log_level": "ERROR",
             }
-            (place.folder / f"m{member}.json").write_text(json.dumps(settings))
+            (layout.folder / f"m{member}.json").write_text(json.dumps(settings))
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
-        return ["consul", "agent", "-config-file", str(place.folder / f"m{member}.json")]
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
+        return [str(find_program("consul", SERVER)), "agent", "-config-file", str(layout.folder / f"m{member}.json")]
 
-    def leader(self, place: Place) -> int | None:
-        said = set()
+    def leader(self, layout: Layout) -> int | None:
+        addresses = [f"127.0.0.1:{ports[RPC]}" for ports in layout.ports]
+        servers = [Http(ports[HTTP], 1.0) for ports in layout.ports]
         with contextlib.suppress(OSError, http.client.HTTPException, ConsulError, ValueError):
-            for ports in place.ports:
-                said.add(Http(ports[HTTP], 1.0).ask("GET", "/v1/status/leader")[0])
-            addresses = [f"127.0.0.1:{ports[RPC]}" for ports in place.ports]
-            if len(said) == 1 and (found := said.pop()) in addresses:
-                return addresses.index(found)
+            leaders = {server.request("GET", "/v1/status/leader")[0] for server in servers}
+            if len(leaders) == 1 and (leader := leaders.pop()) in addresses:
+                # Consul names a leader before it accepts sessions, which need a passing health check of their node.
+                checks = servers[0].request("GET", "/v1/health/state/passing?consistent")[0]
+                return addresses.index(leader) if len(checks) == self.members else None
         return None
 
-    def client(self, place: Place) -> Client:
-        return ConsulClient(place)
-
-
-PEERS = [Consul()]
+    def client(self, layout: Layout) -> Client:
+        return ConsulClient(layout)

@@ -1,8 +1,7 @@
-"""etcd: three members, asked through gRPC.
+"""etcd through gRPC: three members.
 
-Single calls and windows go through gRPC stubs with the messages that aetcd brings, because its wrapper would add to
-them; locks are aetcd's own. (python-etcd3 brings messages that protobuf since 4.x refuses, and waits for a lock by any
-event.) Knows the contract of a peer.
+Puts and reads call the gRPC stubs of aetcd directly, because its wrappers would add time. Locks are those of aetcd.
+python-etcd3 is not used, because protobuf 4 and later reject its messages.
 """
 
 from __future__ import annotations
@@ -11,118 +10,120 @@ import asyncio
 import json
 import subprocess
 import threading
-import urllib.error
 import urllib.request
 from collections.abc import Sequence
-from pathlib import Path
+from importlib import metadata
 from typing import Any
 
-from contract import ATTEMPT, LEASE, Client, Lock, Missing, Peer, Place, Turn, module_missing, package_version
-from contract import program_missing as program
-from measures import PATIENCE, contended_by_tasks, flooded, locked
+from common.workloads import TIMEOUT, Samples, contend_with_tasks, flood_with_tasks, lock_and_release
+from peers.harness.contract import (
+    ATTEMPT_SECONDS,
+    LEASE_SECONDS,
+    Client,
+    Layout,
+    Lock,
+    Peer,
+    find_program,
+    missing_module,
+    missing_program,
+)
+
+SERVER = "etcd-3.6"
 
 
 class EtcdLock(Lock):
     def __init__(self, client: EtcdClient, name: str) -> None:
         self.client = client
-        self.lock = client.aetcd.lock(name.encode(), int(LEASE))
+        self.lock = client.aetcd.lock(name.encode(), int(LEASE_SECONDS))
 
     def acquire(self) -> None:
-        if not self.client.carry_out(self.lock.acquire(timeout=PATIENCE)):
-            raise TimeoutError("no lock")
+        if not self.client.run_in_loop(self.lock.acquire(timeout=TIMEOUT)):
+            raise TimeoutError("the lock was not granted in time")
 
     def release(self) -> None:
-        self.client.carry_out(self.lock.release())
+        self.client.run_in_loop(self.lock.release())
 
     def refresh(self) -> None:
-        self.client.carry_out(self.lock.refresh())
+        self.client.run_in_loop(self.lock.refresh())
 
 
 class EtcdClient(Client):
-    def __init__(self, place: Place) -> None:
+    def __init__(self, layout: Layout) -> None:
         import aetcd
         import grpc
         from aetcd import rpc
 
         self.rpc = rpc
-        order = [place.leader, *(each for each in range(len(place.ports)) if each != place.leader)]
-        self.targets = [f"127.0.0.1:{place.ports[each][0]}" for each in order]
-        self.channels = [grpc.insecure_channel(each) for each in self.targets]
-        self.stubs = [rpc.KVStub(each) for each in self.channels]
-        # aetcd lives in an event loop, and so do its leases; a thread has it.
+        self.channels = [grpc.insecure_channel(f"127.0.0.1:{port}") for port in layout.leader_first()]
+        self.stubs = [rpc.KVStub(channel) for channel in self.channels]
+        # aetcd needs an event loop, which runs in a thread of its own.
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
-        self.aetcd = self.carry_out(self._opened(aetcd, place.ports[place.leader][0]))
-        self.number = 0
+        self.aetcd = self.run_in_loop(self._connect(aetcd, layout.ports[layout.leader][0]))
 
-    async def _opened(self, aetcd: Any, port: int) -> Any:
+    async def _connect(self, aetcd: Any, port: int) -> Any:
         client = aetcd.Client("127.0.0.1", port)
         await client.connect()
         return client
 
-    def carry_out(self, work: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(2 * PATIENCE)
+    def run_in_loop(self, work: Any) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(2 * TIMEOUT)
 
     def put(self, key: str, value: bytes) -> None:
         import grpc
 
         request = self.rpc.PutRequest(key=key.encode(), value=value)
         try:
-            self.stubs[0].Put(request, timeout=ATTEMPT)
+            self.stubs[0].Put(request, timeout=ATTEMPT_SECONDS)
         except grpc.RpcError:
-            # The next one first from now on, as clients that know several addresses do.
+            # Try the next member from now on, as a client with several endpoints does.
             self.stubs.append(self.stubs.pop(0))
             raise
 
     def read(self, key: str) -> None:
         self.stubs[0].Range(self.rpc.RangeRequest(key=key.encode()))
 
-    def local(self, key: str) -> None:
+    def read_local(self, key: str) -> None:
         self.stubs[0].Range(self.rpc.RangeRequest(key=key.encode(), serializable=True))
 
-    def flood(self, window: int, seconds: float) -> Turn:
-        async def run() -> Turn:
+    def flood(self, window: int, seconds: float) -> Samples:
+        async def run() -> Samples:
             stub, request = self.aetcd.kvstub, self.rpc.PutRequest
 
             async def put(key: str, value: bytes) -> None:
                 await stub.Put(request(key=key.encode(), value=value))
 
-            return await flooded(put, window, seconds)
+            return await flood_with_tasks(put, window, seconds)
 
-        found: Turn = self.carry_out(run())
-        return found
+        samples: Samples = self.run_in_loop(run())
+        return samples
 
     def lock(self, name: str) -> Lock:
         return EtcdLock(self, name)
 
-    def lock_in_tasks(self, seconds: float) -> Turn:
-        found: Turn = self.carry_out(locked(self.aetcd.lock(b"lonely", int(LEASE)), seconds))
-        return found
+    def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
+        samples: Samples = self.run_in_loop(
+            lock_and_release(self.aetcd.lock(name.encode(), int(LEASE_SECONDS)), seconds)
+        )
+        return samples
 
-    def contend(self, contenders: int, seconds: float) -> Turn:
-        self.number += 1
-        name = f"contended-{self.number}".encode()
-
+    def contend(self, name: str, contenders: int, seconds: float) -> Samples:
         class Contender:
             def __init__(self, lock: Any) -> None:
                 self.lock = lock
 
             async def acquire(self) -> None:
-                if not await self.lock.acquire(timeout=PATIENCE):
-                    raise TimeoutError("no lock")
+                if not await self.lock.acquire(timeout=TIMEOUT):
+                    raise TimeoutError("the lock was not granted in time")
 
             async def release(self) -> None:
                 await self.lock.release()
 
-        # A lease that is not refreshed while its holder waits must not end in the queue of 64.
-        found: Turn = self.carry_out(
-            contended_by_tasks(lambda: Contender(self.aetcd.lock(name, 30)), contenders, seconds)
+        # aetcd does not refresh the lease of a waiter, so the lease must outlast the queue.
+        samples: Samples = self.run_in_loop(
+            contend_with_tasks(lambda: Contender(self.aetcd.lock(name.encode(), 30)), contenders, seconds)
         )
-        return found
-
-    def close(self) -> None:
-        for each in self.channels:
-            each.close()
+        return samples
 
 
 class Etcd(Peer):
@@ -130,52 +131,48 @@ class Etcd(Peer):
     title = "etcd"
     fsync = "fsync on a majority"
     via = "gRPC stubs, locks of aetcd"
-    ports_each = 2
+    ports_per_member = 2
 
-    def missing(self) -> Sequence[Missing]:
+    def missing(self) -> list[str]:
         return [
-            *program("etcd", "apt install etcd-server, or a newer build from the project, first on PATH"),
-            *module_missing("aetcd"),
-            *module_missing("grpc", "grpcio"),
+            *missing_program("etcd", "apt install etcd-server", SERVER),
+            *missing_module("aetcd"),
+            *missing_module("grpc", "grpcio"),
         ]
 
     def version(self) -> str:
-        said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
-        return f"{said.split()[2]}, aetcd {package_version('aetcd')}"
+        output = subprocess.run(
+            [str(find_program("etcd", SERVER)), "--version"], capture_output=True, text=True, check=True
+        ).stdout
+        return f"{output.split()[2]}, aetcd {metadata.version('aetcd')}"
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
-        client, peer = (f"http://127.0.0.1:{port}" for port in place.ports[member])
-        everyone = ",".join(f"m{each}=http://127.0.0.1:{ports[1]}" for each, ports in enumerate(place.ports))
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
+        client, peer = (f"http://127.0.0.1:{port}" for port in layout.ports[member])
+        cluster = ",".join(f"m{number}=http://127.0.0.1:{ports[1]}" for number, ports in enumerate(layout.ports))
         return [
-            "etcd",
+            str(find_program("etcd", SERVER)),
             *("--name", f"m{member}"),
-            *("--data-dir", str(place.folder / f"m{member}")),
+            *("--data-dir", str(layout.folder / f"m{member}")),
             *("--listen-client-urls", client, "--advertise-client-urls", client),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-            *("--initial-cluster", everyone, "--initial-cluster-state", "new"),
+            *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
             *("--log-level", "error"),
         ]
 
-    def leader(self, place: Place) -> int | None:
+    def leader(self, layout: Layout) -> int | None:
         ids: list[str] = []
         leaders: set[str] = set()
-        for ports in place.ports:
+        for ports in layout.ports:
             request = urllib.request.Request(f"http://127.0.0.1:{ports[0]}/v3/maintenance/status", b"{}")
             try:
-                with urllib.request.urlopen(request, timeout=1.0) as answer:
-                    said = json.load(answer)
-            except (OSError, urllib.error.URLError, ValueError):
+                with urllib.request.urlopen(request, timeout=1.0) as response:
+                    status = json.load(response)
+            except (OSError, ValueError):
                 return None
-            ids.append(said["header"]["member_id"])
-            leaders.add(said.get("leader", "0"))
+            ids.append(status["header"]["member_id"])
+            leaders.add(status.get("leader", "0"))
         leader = leaders.pop()
         return ids.index(leader) if not leaders and leader in ids else None
 
-    def client(self, place: Place) -> Client:
-        return EtcdClient(place)
-
-    def prepare(self, place: Place) -> None:
-        Path(place.folder).mkdir(exist_ok=True)
-
-
-PEERS = [Etcd()]
+    def client(self, layout: Layout) -> Client:
+        return EtcdClient(layout)

@@ -1,21 +1,22 @@
-"""PySyncObj: three members, each in a process of Python, because that is how it lives. Knows the contract of a peer.
+"""PySyncObj: three members, each embedded in a Python process.
 
-Once as its documentation shows it, once tuned for puts one at a time (entries are sent at once, and not every tenth of
-a second), once for many (sent every millisecond, in batches): no setting is good at both. None of them writes anything
-to disk: its journal is never synced, and off by default.
+No setting is good at both latency and throughput, so there are three: the defaults; one that sends each entry at once
+instead of every 100 ms; and one that sends a batch every millisecond. None of them writes to disk, because the journal
+is off by default and never synced.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from importlib import metadata
 from typing import Any
 
-from contract import LEASE, Client, Lock, Missing, Peer, Place, Turn, module_missing, package_version
-from measures import PATIENCE, flooded_by_callbacks
+from common.workloads import TIMEOUT, Samples, flood_with_callbacks
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, missing_module
 
 POLL_SECONDS = 0.005
-NO_AIO = "no lock for asyncio"
+SKIPPED = "two of its settings skip some rows"
 
 
 class SyncLock(Lock):
@@ -24,57 +25,54 @@ class SyncLock(Lock):
         self.name = name
 
     def acquire(self) -> None:
-        # The library knows no waiting; a user asks again.
-        deadline = time.monotonic() + 2 * PATIENCE
-        while not self.locks.tryAcquire(self.name, sync=True, timeout=PATIENCE):
+        # The library cannot wait for a lock, so its users poll.
+        deadline = time.monotonic() + 2 * TIMEOUT
+        while not self.locks.tryAcquire(self.name, sync=True, timeout=TIMEOUT):
             if time.monotonic() > deadline:
-                raise TimeoutError("no lock")
+                raise TimeoutError("the lock was not granted in time")
             time.sleep(POLL_SECONDS)
 
     def release(self) -> None:
-        self.locks.release(self.name, sync=True, timeout=PATIENCE)
+        self.locks.release(self.name, sync=True, timeout=TIMEOUT)
 
 
 class SyncClient(Client):
-    """A member and its client: the only client that it has."""
+    """A member, which is also the only way to use the cluster."""
 
-    def __init__(self, place: Place, settings: Mapping[str, Any]) -> None:
+    def __init__(self, layout: Layout, settings: Mapping[str, Any]) -> None:
         from pysyncobj import SyncObj, SyncObjConf
         from pysyncobj.batteries import ReplDict, ReplLockManager
 
-        assert place.me is not None
-        self.addresses = [f"127.0.0.1:{ports[0]}" for ports in place.ports]
-        mine = self.addresses[place.me]
+        assert layout.embedded_member is not None
+        self.addresses = [f"127.0.0.1:{ports[0]}" for ports in layout.ports]
+        own_address = self.addresses[layout.embedded_member]
         self.keys = ReplDict()
-        self.locks = ReplLockManager(autoUnlockTime=LEASE, selfID=f"{mine}-{time.time_ns()}")
-        others = [each for each in self.addresses if each != mine]
-        self.node = SyncObj(mine, others, consumers=[self.keys, self.locks], conf=SyncObjConf(**settings))
+        self.locks = ReplLockManager(autoUnlockTime=LEASE_SECONDS, selfID=f"{own_address}-{time.time_ns()}")
+        others = [address for address in self.addresses if address != own_address]
+        self.node = SyncObj(own_address, others, consumers=[self.keys, self.locks], conf=SyncObjConf(**settings))
 
     def put(self, key: str, value: bytes) -> None:
         self.keys.set(key, value, sync=True, timeout=2.0)
 
-    def local(self, key: str) -> None:
+    def read_local(self, key: str) -> None:
         self.keys.get(key)
 
-    def flood(self, window: int, seconds: float) -> Turn:
-        def begin(key: str, value: bytes, answered: Callable[[], None]) -> None:
-            self.keys.set(key, value, callback=lambda result, error: answered())
+    def flood(self, window: int, seconds: float) -> Samples:
+        def start_put(key: str, value: bytes, on_reply: Callable[[], None]) -> None:
+            self.keys.set(key, value, callback=lambda result, error: on_reply())
 
-        return flooded_by_callbacks(begin, window, seconds)
+        return flood_with_callbacks(start_put, window, seconds)
 
     def lock(self, name: str) -> Lock:
         return SyncLock(self, name)
 
     def leader(self) -> int | None:
-        found = self.node._getLeader() if self.node.isReady() else None
-        return self.addresses.index(found.address) if found is not None else None
-
-    def close(self) -> None:
-        self.node.destroy()
+        leader = self.node._getLeader() if self.node.isReady() else None
+        return self.addresses.index(leader.address) if leader is not None else None
 
 
 class PySyncObj(Peer):
-    embedded = True
+    is_embedded = True
     fsync = "nothing on disk: memory of a majority"
 
     def __init__(
@@ -84,22 +82,28 @@ class PySyncObj(Peer):
         self.without = {
             "read": "no linearizable reads",
             "contend": "its lock cannot wait",
-            "lock-aio": NO_AIO,
+            "lock-aio": "no asyncio lock",
             **without,
         }
 
-    def missing(self) -> Sequence[Missing]:
-        return module_missing("pysyncobj")
+    def missing(self) -> list[str]:
+        return missing_module("pysyncobj")
 
     def version(self) -> str:
-        return package_version("pysyncobj")
+        return metadata.version("pysyncobj")
 
-    def client(self, place: Place) -> Client:
-        return SyncClient(place, self.settings)
+    def client(self, layout: Layout) -> Client:
+        return SyncClient(layout, self.settings)
 
 
 PEERS = [
-    PySyncObj("pysyncobj", "PySyncObj, as documented", "in the leader's process, defaults", {}, {}),
+    PySyncObj(
+        "pysyncobj",
+        "PySyncObj, as documented",
+        "in the leader's process, defaults",
+        {},
+        dict.fromkeys(("local", "rest", "inherited", "killed", "paused"), SKIPPED),
+    ),
     PySyncObj(
         "pysyncobj-one",
         "PySyncObj, tuned for one",
@@ -112,6 +116,6 @@ PEERS = [
         "PySyncObj, tuned for many",
         "in the leader's process, autoTickPeriod and appendEntriesPeriod 1 ms",
         {"autoTickPeriod": 0.001, "appendEntriesPeriod": 0.001},
-        dict.fromkeys(("local", "lock", "rest", "inherited", "killed", "paused"), "only puts are measured"),
+        dict.fromkeys(("local", "lock", "rest", "inherited", "killed", "paused"), SKIPPED),
     ),
 ]

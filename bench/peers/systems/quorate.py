@@ -1,27 +1,25 @@
-"""Quorate twice: the leader in the client's process, and a client over sockets of `quorate serve`.
+"""Quorate with its default settings: embedded in the client's process, and over sockets to `quorate serve`.
 
-Single calls are those of the client for threads, windows those of the client for asyncio, all with default settings.
-Knows the contract of a peer.
+Single calls use the client for threads, and floods use the client for asyncio.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
+import copy
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from contract import LEASE, Client, Lock, Missing, Peer, Place, Turn, module_missing
-from measures import PATIENCE, flooded, locked
+import quorate
+import quorate.aio
+from common.nodes import NAMES, asyncio_client, serve_command, url_of
+from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer
+from quorate.raft import BUILD
 
-if TYPE_CHECKING:
-    import quorate.aio
 
-NAMES = "abc"
-
-
-def members(place: Place) -> dict[str, str]:
-    return {NAMES[each]: f"127.0.0.1:{ports[0]}" for each, ports in enumerate(place.ports)}
+def _members(layout: Layout) -> dict[str, str]:
+    return {name: f"127.0.0.1:{ports[0]}" for name, ports in zip(NAMES, layout.ports, strict=False)}
 
 
 class QuorateLock(Lock):
@@ -29,26 +27,28 @@ class QuorateLock(Lock):
         self.lock = lock
 
     def acquire(self) -> None:
-        self.lock.acquire(timeout=PATIENCE)
+        self.lock.acquire(timeout=TIMEOUT)
 
     def release(self) -> None:
         self.lock.release()
 
+    def enter_and_exit(self) -> None:
+        with self.lock:
+            pass
+
 
 class QuorateClient(Client):
-    def __init__(self, place: Place, peer: QuoratePeer) -> None:
-        import quorate
-
-        self.members = members(place)
+    def __init__(self, layout: Layout) -> None:
+        self.members = _members(layout)
         self.node = None
-        if place.me is not None:
-            name = NAMES[place.me]
-            self.node = quorate.Node(name, members=self.members, data_dir=place.folder / name)
+        if layout.embedded_member is None:
+            self.client = quorate.connect(url_of(self.members))
+            self.client.wait_ready(TIMEOUT)
+        else:
+            name = NAMES[layout.embedded_member]
+            self.node = quorate.Node(name, members=self.members, data_dir=layout.folder / name)
             self.node.start()
             self.client = self.node.client()
-        else:
-            self.client = quorate.connect(f"quorate://{','.join(self.members.values())}")
-            self.client.wait_ready(PATIENCE)
 
     def put(self, key: str, value: bytes) -> None:
         self.client.put(key, value)
@@ -56,84 +56,77 @@ class QuorateClient(Client):
     def read(self, key: str) -> None:
         self.client.get(key)
 
-    def local(self, key: str) -> None:
+    def read_local(self, key: str) -> None:
         self.client.get(key, consistency="local")
 
-    def in_asyncio(self, work: Callable[[quorate.aio.Client], Coroutine[Any, Any, Turn]]) -> Turn:
-        """With a client for asyncio, in an event loop of its own."""
-        import quorate.aio
-
-        async def run() -> Turn:
-            if self.node is None:
-                async with quorate.aio.connect(f"quorate://{','.join(self.members.values())}") as client:
-                    await client.wait_ready(PATIENCE)
-                    return await work(client)
-            # The node is one for threads and for asyncio: its clients stand on the same.
-            return await work(quorate.aio.Client(self.client._core))
-
-        return asyncio.run(run())
-
-    def flood(self, window: int, seconds: float) -> Turn:
-        return self.in_asyncio(lambda client: flooded(client.put, window, seconds))
-
-    def lock_in_tasks(self, seconds: float) -> Turn:
-        return self.in_asyncio(lambda client: locked(client.lock("lonely", lease=LEASE), seconds))
+    def flood(self, window: int, seconds: float) -> Samples:
+        return self._in_asyncio(lambda client: flood_with_tasks(client.put, window, seconds))
 
     def lock(self, name: str) -> Lock:
-        return QuorateLock(self.client.lock(name, lease=LEASE))
+        return QuorateLock(self.client.lock(name, lease=LEASE_SECONDS))
+
+    def background_lock(self, name: str) -> Lock:
+        options: dict[str, Any] = {"lease": LEASE_SECONDS, "background_release": True}
+        try:
+            return QuorateLock(self.client.lock(name, **options))
+        except TypeError:  # an older build, with --before
+            raise NotImplementedError from None
+
+    def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
+        return self._in_asyncio(lambda client: lock_and_release(client.lock(name, lease=LEASE_SECONDS), seconds))
 
     def leader(self) -> int | None:
         if self.node is None:
             raise NotImplementedError
-        status = self.node.status()
-        name = status["leader"]
+        name = self.node.status()["leader"]
         return NAMES.index(name) if name in self.members else None
 
-    def close(self) -> None:
-        self.client.close()
-        if self.node is not None:
-            self.node.stop()
+    def _in_asyncio(self, work: Callable[[quorate.aio.Client], Coroutine[Any, Any, Samples]]) -> Samples:
+        async def run() -> Samples:
+            async with asyncio_client(self.node or url_of(self.members)) as client:
+                return await work(client)
+
+        return asyncio.run(run())
 
 
-class QuoratePeer(Peer):
+class Quorate(Peer):
     fsync = "fsync on a majority"
 
-    def __init__(self, name: str, title: str, via: str, *, embedded: bool) -> None:
-        self.name, self.title, self.via, self.embedded = name, title, via, embedded
+    def __init__(self, name: str, title: str, via: str, *, is_embedded: bool) -> None:
+        self.name, self.title, self.via, self.is_embedded = name, title, via, is_embedded
 
-    def missing(self) -> Sequence[Missing]:
-        return module_missing("quorate")
+    def with_python(self, python: str) -> Quorate:
+        """Return this configuration for the build that is installed in another interpreter."""
+        other = copy.copy(self)
+        other.python = python
+        return other
+
+    def missing(self) -> list[str]:
+        return []
 
     def version(self) -> str:
-        from quorate.raft import BUILD
-        from quorate.version import __version__
+        return f"{quorate.__version__}, build {BUILD}"
 
-        return f"{__version__}, build {BUILD}"
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
+        return [self.python, *serve_command(NAMES[member], _members(layout), layout.folder)]
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
-        name = NAMES[member]
-        everyone = ",".join(f"{each}={address}" for each, address in members(place).items())
-        where = ["--name", name, "--members", everyone, "--data-dir", str(place.folder / name)]
-        return [sys.executable, "-m", "quorate", "serve", *where, "--log-level", "warning"]
-
-    def leader(self, place: Place) -> int | None:
-        import quorate
-
-        said = set()
+    def leader(self, layout: Layout) -> int | None:
+        members = _members(layout)
+        leaders = set()
         try:
-            for address in members(place).values():
+            for address in members.values():
                 with quorate.connect(f"quorate://{address}/?follow=no", timeout=1.0) as client:
-                    said.add(client.status()["leader"])
+                    leaders.add(client.status()["leader"])
         except quorate.QuorateError:
             return None
-        found = said.pop()
-        return NAMES.index(found) if not said and found in members(place) else None
+        leader = leaders.pop()
+        return NAMES.index(leader) if not leaders and leader in members else None
 
-    def client(self, place: Place) -> Client:
-        return QuorateClient(place, self)
+    def client(self, layout: Layout) -> Client:
+        return QuorateClient(layout)
 
 
 PEERS = [
-    QuoratePeer("quorate-embedded", "Quorate, embedded", "in the leader's process, defaults", embedded=True),
-    QuoratePeer("quorate", "Quorate, over sockets", "quorate.connect, defaults", embedded=False),
+    Quorate("quorate-embedded", "Quorate, embedded", "in the leader's process, defaults", is_embedded=True),
+    Quorate("quorate", "Quorate, over sockets", "quorate.connect, defaults", is_embedded=False),
 ]

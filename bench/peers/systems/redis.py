@@ -1,7 +1,7 @@
-"""Redis: one server that syncs each write, asked through redis-py. Knows the contract of a peer.
+"""Redis through redis-py: one server that syncs each write.
 
-One server, because a Redis with replicas acknowledges before they have a write: beside three members that agree it
-shows what a lock costs that nobody but one machine remembers.
+A Redis with replicas acknowledges a write before they have it, so replicas would add no durability. Next to three
+members that agree, this system shows the cost of a lock that only one machine knows about.
 """
 
 from __future__ import annotations
@@ -10,21 +10,22 @@ import asyncio
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
+from importlib import metadata
 
-from contract import LEASE, Client, Lock, Missing, Peer, Place, Turn, module_missing, package_version, program_missing
-from measures import PATIENCE, flooded, locked
+from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, missing_module, missing_program
 
-ONE = "one server, no failover"
+SINGLE = "one server has no local reads and no failover"
 
 
 class RedisLock(Lock):
     def __init__(self, client: RedisClient, name: str) -> None:
-        # It is refreshed in another thread than the one that took it.
-        self.lock = client.redis.lock(name, timeout=LEASE, blocking_timeout=PATIENCE, thread_local=False)
+        # Not thread-local, because another thread refreshes the lease.
+        self.lock = client.redis.lock(name, timeout=LEASE_SECONDS, blocking_timeout=TIMEOUT, thread_local=False)
 
     def acquire(self) -> None:
         if not self.lock.acquire():
-            raise TimeoutError("no lock")
+            raise TimeoutError("the lock was not granted in time")
 
     def release(self) -> None:
         self.lock.release()
@@ -34,10 +35,10 @@ class RedisLock(Lock):
 
 
 class RedisClient(Client):
-    def __init__(self, place: Place) -> None:
+    def __init__(self, layout: Layout) -> None:
         import redis
 
-        self.port = place.ports[0][0]
+        self.port = layout.ports[0][0]
         self.redis = redis.Redis("127.0.0.1", self.port)
 
     def put(self, key: str, value: bytes) -> None:
@@ -46,29 +47,28 @@ class RedisClient(Client):
     def read(self, key: str) -> None:
         self.redis.get(key)
 
-    def flood(self, window: int, seconds: float) -> Turn:
-        async def run() -> Turn:
+    def flood(self, window: int, seconds: float) -> Samples:
+        async def run() -> Samples:
             import redis.asyncio
 
             async with redis.asyncio.Redis(host="127.0.0.1", port=self.port, max_connections=window) as client:
-                return await flooded(client.set, window, seconds)
+                return await flood_with_tasks(client.set, window, seconds)
 
         return asyncio.run(run())
 
-    def lock_in_tasks(self, seconds: float) -> Turn:
-        async def run() -> Turn:
+    def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
+        async def run() -> Samples:
             import redis.asyncio
 
             async with redis.asyncio.Redis(host="127.0.0.1", port=self.port) as client:
-                return await locked(client.lock("lonely", timeout=LEASE, blocking_timeout=PATIENCE), seconds)
+                return await lock_and_release(
+                    client.lock(name, timeout=LEASE_SECONDS, blocking_timeout=TIMEOUT), seconds
+                )
 
         return asyncio.run(run())
 
     def lock(self, name: str) -> Lock:
         return RedisLock(self, name)
-
-    def close(self) -> None:
-        self.redis.close()
 
 
 class Redis(Peer):
@@ -77,38 +77,35 @@ class Redis(Peer):
     fsync = "fsync of one server"
     via = "redis-py; its lock polls every 100 ms"
     members = 1
-    without: Mapping[str, str] = {"local": "all reads come from the one server", "killed": ONE, "paused": ONE}
+    without: Mapping[str, str] = dict.fromkeys(("local", "killed", "paused"), SINGLE)
 
-    def missing(self) -> Sequence[Missing]:
-        return [*program_missing("redis-server", "apt install redis-server"), *module_missing("redis")]
+    def missing(self) -> list[str]:
+        return [*missing_program("redis-server", "apt install redis-server"), *missing_module("redis")]
 
     def version(self) -> str:
-        said = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
-        return f"{said.split('v=')[1].split()[0]}, redis-py {package_version('redis')}"
+        output = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
+        return f"{output.split('v=')[1].split()[0]}, redis-py {metadata.version('redis')}"
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
         settings = {
-            "port": place.ports[0][0],
+            "port": layout.ports[0][0],
             "bind": "127.0.0.1",
-            "dir": place.folder,
+            "dir": layout.folder,
             "appendonly": "yes",
             "appendfsync": "always",
             "save": "",
-            "logfile": place.folder / "redis.log",
+            "logfile": layout.folder / "redis.log",
         }
         return ["redis-server", *(str(part) for name, value in settings.items() for part in (f"--{name}", value))]
 
-    def leader(self, place: Place) -> int | None:
+    def leader(self, layout: Layout) -> int | None:
         try:
-            with socket.create_connection(("127.0.0.1", place.ports[0][0]), 1.0) as line:
-                line.settimeout(1.0)
-                line.sendall(b"PING\r\n")
-                return 0 if line.recv(16).startswith(b"+PONG") else None
+            with socket.create_connection(("127.0.0.1", layout.ports[0][0]), 1.0) as connection:
+                connection.settimeout(1.0)
+                connection.sendall(b"PING\r\n")
+                return 0 if connection.recv(16).startswith(b"+PONG") else None
         except OSError:
             return None
 
-    def client(self, place: Place) -> Client:
-        return RedisClient(place)
-
-
-PEERS = [Redis()]
+    def client(self, layout: Layout) -> Client:
+        return RedisClient(layout)

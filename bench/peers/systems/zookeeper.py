@@ -1,21 +1,25 @@
-"""ZooKeeper: three members with the jars of Debian, asked through kazoo. Knows the contract of a peer."""
+"""ZooKeeper through kazoo: three members that run the jars of Debian."""
 
 from __future__ import annotations
 
 import re
-import shutil
 import socket
-import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
+from importlib import metadata
 from pathlib import Path
 
-from contract import Client, Lock, Missing, Peer, Place, Turn, module_missing, package_version, program_missing
-from measures import KEYS, PATIENCE, flooded_by_callbacks, key
+from common.workloads import KEYS, TIMEOUT, Samples, flood_with_callbacks, key
+from peers.harness.contract import Client, Layout, Lock, Peer, missing_module, missing_program, prepared_server
 
-JAR = Path("/usr/share/java/zookeeper.jar")
+SERVER = "zookeeper-3.8"
+INSTALLED_JAR = Path("/usr/share/java/zookeeper.jar")
 SESSION_SECONDS = 4.0
-"""The least that a server allows with its default tick of two seconds."""
+"""The shortest session that a server allows with its default tick of two seconds."""
+
+
+def _jar() -> Path:
+    """Return the jar of Debian's package if it is installed, or else that of the prepared server."""
+    return INSTALLED_JAR if INSTALLED_JAR.exists() else prepared_server(SERVER) / INSTALLED_JAR.relative_to("/")
 
 
 class ZooLock(Lock):
@@ -23,21 +27,20 @@ class ZooLock(Lock):
         self.lock = client.kazoo.Lock(f"/locks/{name}", "me")
 
     def acquire(self) -> None:
-        if not self.lock.acquire(timeout=PATIENCE):
-            raise TimeoutError("no lock")
+        if not self.lock.acquire(timeout=TIMEOUT):
+            raise TimeoutError("the lock was not granted in time")
 
     def release(self) -> None:
         self.lock.release()
 
 
 class ZooClient(Client):
-    def __init__(self, place: Place) -> None:
+    def __init__(self, layout: Layout) -> None:
         from kazoo.client import KazooClient
 
-        order = [place.leader, *(each for each in range(len(place.ports)) if each != place.leader)]
-        hosts = ",".join(f"127.0.0.1:{place.ports[each][0]}" for each in order)
+        hosts = ",".join(f"127.0.0.1:{port}" for port in layout.leader_first())
         self.kazoo = KazooClient(hosts, timeout=SESSION_SECONDS, randomize_hosts=False)
-        self.kazoo.start(PATIENCE)
+        self.kazoo.start(TIMEOUT)
         self.kazoo.ensure_path("/bench")
         self.kazoo.ensure_path("/locks")
         for name in [*(key(number) for number in range(KEYS)), "after"]:
@@ -48,25 +51,21 @@ class ZooClient(Client):
         self.kazoo.set(f"/bench/{key}", value)
 
     def read(self, key: str) -> None:
-        # A read is of the member's own copy; behind a sync it is as new as the sync.
+        # A member answers a read from its own copy. After a sync, that copy is up to date.
         self.kazoo.sync_async(f"/bench/{key}")
         self.kazoo.get(f"/bench/{key}")
 
-    def local(self, key: str) -> None:
+    def read_local(self, key: str) -> None:
         self.kazoo.get(f"/bench/{key}")
 
-    def flood(self, window: int, seconds: float) -> Turn:
-        def begin(key: str, value: bytes, answered: Callable[[], None]) -> None:
-            self.kazoo.set_async(f"/bench/{key}", value).rawlink(lambda _: answered())
+    def flood(self, window: int, seconds: float) -> Samples:
+        def start_put(key: str, value: bytes, on_reply: Callable[[], None]) -> None:
+            self.kazoo.set_async(f"/bench/{key}", value).rawlink(lambda _: on_reply())
 
-        return flooded_by_callbacks(begin, window, seconds)
+        return flood_with_callbacks(start_put, window, seconds)
 
     def lock(self, name: str) -> Lock:
         return ZooLock(self, name)
-
-    def close(self) -> None:
-        threading.Thread(target=self.kazoo.stop, daemon=True).start()
-        time.sleep(0.2)
 
 
 class ZooKeeper(Peer):
@@ -74,30 +73,29 @@ class ZooKeeper(Peer):
     title = "ZooKeeper"
     fsync = "fsync on a majority"
     via = f"kazoo, session of {SESSION_SECONDS:g} s"
-    ports_each = 3
+    ports_per_member = 3
     warm_seconds = 3.0
-    without: Mapping[str, str] = {"lock-aio": "kazoo has no lock for asyncio"}
+    without: Mapping[str, str] = {"lock-aio": "no asyncio lock"}
 
-    def missing(self) -> Sequence[Missing]:
-        jar = [] if JAR.exists() else [Missing(str(JAR), "apt install zookeeper (its service need not run)")]
+    def missing(self) -> list[str]:
+        advice = f"apt install zookeeper, or python tests/backends/servers.py prepare {SERVER}"
         return [
-            *jar,
-            *program_missing("java", "apt install default-jre-headless"),
-            *module_missing("kazoo"),
+            *([] if _jar().exists() else [f"zookeeper.jar: {advice}"]),
+            *missing_program("java", "apt install default-jre-headless"),
+            *missing_module("kazoo"),
         ]
 
     def version(self) -> str:
-        jars = [re.fullmatch(r"zookeeper-([\d.]+)\.jar", each.name) for each in JAR.parent.iterdir()]
-        found = next((each.group(1) for each in jars if each), "")
-        return f"{found}, kazoo {package_version('kazoo')}"
+        matches = (re.fullmatch(r"zookeeper-([\d.]+)\.jar", file.name) for file in _jar().parent.iterdir())
+        return f"{next((match[1] for match in matches if match), '')}, kazoo {metadata.version('kazoo')}"
 
-    def prepare(self, place: Place) -> None:
+    def prepare(self, layout: Layout) -> None:
         servers = [
             f"server.{id}=127.0.0.1:{ports[1]}:{ports[2]};127.0.0.1:{ports[0]}"
-            for id, ports in enumerate(place.ports, 1)
+            for id, ports in enumerate(layout.ports, 1)
         ]
         for member in range(self.members):
-            folder = place.folder / f"m{member}"
+            folder = layout.folder / f"m{member}"
             (folder / "data").mkdir(parents=True)
             (folder / "data" / "myid").write_text(f"{member + 1}\n")
             lines = [
@@ -109,20 +107,20 @@ class ZooKeeper(Peer):
             ]
             (folder / "zoo.cfg").write_text("\n".join([*lines, *servers]) + "\n")
 
-    def command(self, place: Place, member: int) -> Sequence[str]:
-        folder = place.folder / f"m{member}"
-        # What its own script zkServer.sh starts, without writing outside of the folder.
-        java = shutil.which("java") or "java"
+    def command(self, layout: Layout, member: int) -> Sequence[str]:
+        folder = layout.folder / f"m{member}"
+        # The installed jar lists its dependencies by absolute paths, which are wrong for the prepared server.
+        jars = INSTALLED_JAR if INSTALLED_JAR.exists() else _jar().with_name("*")
         return [
-            java,
+            "java",
             *("-Xmx256m", "-XX:-UsePerfData"),
-            *("-cp", f"{folder}:{JAR}"),
+            *("-cp", f"{folder}:{jars}"),
             "org.apache.zookeeper.server.quorum.QuorumPeerMain",
             str(folder / "zoo.cfg"),
         ]
 
-    def leader(self, place: Place) -> int | None:
-        modes = [self._mode(ports[0]) for ports in place.ports]
+    def leader(self, layout: Layout) -> int | None:
+        modes = [self._mode(ports[0]) for ports in layout.ports]
         if None in modes or modes.count("leader") != 1:
             return None
         return modes.index("leader")
@@ -130,19 +128,16 @@ class ZooKeeper(Peer):
     @staticmethod
     def _mode(port: int) -> str | None:
         try:
-            with socket.create_connection(("127.0.0.1", port), 1.0) as line:
-                line.settimeout(1.0)
-                line.sendall(b"srvr")
-                said = b""
-                while more := line.recv(4096):
-                    said += more
+            with socket.create_connection(("127.0.0.1", port), 1.0) as connection:
+                connection.settimeout(1.0)
+                connection.sendall(b"srvr")
+                reply = b""
+                while data := connection.recv(4096):
+                    reply += data
         except OSError:
             return None
-        found = re.search(rb"^Mode: (\w+)", said, re.MULTILINE)
-        return found.group(1).decode() if found else None
+        mode = re.search(rb"^Mode: (\w+)", reply, re.MULTILINE)
+        return mode.group(1).decode() if mode else None
 
-    def client(self, place: Place) -> Client:
-        return ZooClient(place)
-
-
-PEERS = [ZooKeeper()]
+    def client(self, layout: Layout) -> Client:
+        return ZooClient(layout)

@@ -1,0 +1,1 @@
+"""Code that several benchmarks share. It imports no benchmark."""

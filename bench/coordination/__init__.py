@@ -1,0 +1,1 @@
+"""Benchmarks of a running cluster: keys, locks, sessions, services, failover and growth."""

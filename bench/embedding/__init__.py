@@ -1,0 +1,1 @@
+"""Benchmarks of a node that shares its process with Python code."""

@@ -1,0 +1,1 @@
+"""Benchmarks for operators: idle cost, encryption, fairness between clients and backups."""

@@ -1,0 +1,1 @@
+"""Comparisons with other systems and libraries."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the hash ring and the other placements."""
