@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -74,25 +75,22 @@ class Worker:
 
     def kill_holder(self, name: str, pid: int, delay: float) -> Samples:
         """Wait for a lock, kill its holder after ``delay`` seconds, and time the rest of the wait."""
-        acquired_at: list[float] = []
         lock = self.client.lock(name)
 
-        def wait() -> None:
+        def wait() -> float:
             lock.acquire()
-            acquired_at.append(time.perf_counter())
+            acquired_at = time.perf_counter()
             lock.release()
+            return acquired_at
 
-        waiter = threading.Thread(target=wait, daemon=True)
-        waiter.start()
-        waiter.join(delay)
-        if acquired_at:
+        waiter = ThreadPoolExecutor(1).submit(wait)
+        time.sleep(delay)
+        if waiter.done():
+            waiter.result()  # raises the error of the waiter, if it had one
             raise RuntimeError("the lock was granted while another process held it")
         start = time.perf_counter()
         os.kill(pid, signal.SIGKILL)
-        waiter.join(2 * TIMEOUT)
-        if not acquired_at:
-            raise TimeoutError(f"the lock of a killed holder was not granted within {2 * TIMEOUT:g} s")
-        return Samples([acquired_at[0] - start])
+        return Samples([waiter.result(2 * TIMEOUT) - start])
 
     def signal_leader(self, leader: int, pid: int, signal_number: int) -> Samples:
         """Send a signal to the leader, and time how long it takes until a put is acknowledged."""

@@ -67,7 +67,7 @@ class ConsulLock(Lock):
         self.session = self.http.request("PUT", "/v1/session/create", options)[0]["ID"]
 
     def acquire(self) -> None:
-        was_free = False
+        was_free, renewed_at = False, time.monotonic()
         while not self.http.request("PUT", f"{self.path}?acquire={self.session}")[0]:
             rows, index = self.http.request("GET", f"{self.path}?consistent", missing=True)
             is_free = rows is None or not rows[0].get("Session")
@@ -76,6 +76,9 @@ class ConsulLock(Lock):
             elif was_free:
                 time.sleep(0.05)  # refused twice although it is free, so the lock delay is running
             was_free = is_free
+            if time.monotonic() > renewed_at + SESSION_SECONDS / 3:  # a wait may last longer than the session
+                self.refresh()
+                renewed_at = time.monotonic()
 
     def release(self) -> None:
         if not self.http.request("PUT", f"{self.path}?release={self.session}")[0]:
