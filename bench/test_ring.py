@@ -64,8 +64,10 @@ def time_per_key(
     def once() -> None:
         costs.extend((run(ring, part) - empty(ring, part)) / len(part) for part in slices)
 
-    benchmark.pedantic(once, rounds=rounds, warmup_rounds=1)
-    benchmark.extra_info.update(ns_a_key=round(statistics.median(costs[len(slices) :]), 1), target_ns=target_ns)
+    once()  # warms up
+    costs.clear()
+    benchmark.pedantic(once, rounds=rounds)
+    benchmark.extra_info.update(ns_a_key=round(statistics.median(costs), 1), target_ns=target_ns)
 
 
 def time_calls(
@@ -85,8 +87,10 @@ def time_calls(
             function(argument)
             costs.append((time.thread_time_ns() - start_ns) / per)
 
-    benchmark.pedantic(once, rounds=rounds, warmup_rounds=1)
-    benchmark.extra_info.update(ns=round(statistics.median(costs[len(arguments) :]), 1), target_ns=target_ns)
+    once()  # warms up
+    costs.clear()
+    benchmark.pedantic(once, rounds=rounds)
+    benchmark.extra_info.update(ns=round(statistics.median(costs), 1), target_ns=target_ns)
 
 
 @pytest.mark.parametrize(

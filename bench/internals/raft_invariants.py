@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CHECK = "    if broken_invariant(core) != NULL or (QUORATE_DEEP_CHECKS and broken_deeply(core) != NULL):\n"
+CHECK = "    if broken_invariant(core) != NULL or (QUORATE_DEEP_CHECKS and broken_log_invariant(core) != NULL):\n"
 STEPS = "test_step_propose or test_step_acknowledgement or test_step_heartbeat or test_step_tick"
 OPTIONS = ["-p", "no:cacheprovider", "--benchmark-only", "--benchmark-json"]
 ROUNDS = 10

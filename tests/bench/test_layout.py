@@ -61,3 +61,11 @@ def test_every_command_finds_its_main_function():
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
     result = subprocess.run([sys.executable, "-c", code], cwd=BENCH, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
+
+
+def test_invariant_benchmark_finds_the_check_that_it_removes():
+    script = ast.parse((BENCH / "internals" / "raft_invariants.py").read_text(encoding="utf-8"))
+    (check,) = (
+        node.value.value for node in script.body if isinstance(node, ast.Assign) and node.targets[0].id == "CHECK"
+    )
+    assert (TREE / "src" / "quorate" / "raft" / "step.pxi").read_text(encoding="utf-8").count(check) == 1
