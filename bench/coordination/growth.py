@@ -49,7 +49,7 @@ CLIENTS_PER_PROCESS = 1000
 OUTSTANDING = 16
 """Outstanding puts of one process. Thousands at once would only measure how the kernel switches threads."""
 
-Row = dict[str, float]
+Figures = dict[str, float]
 """The figures at one size: "size", and the columns that apply."""
 
 COLUMNS = {
@@ -85,7 +85,7 @@ class Cluster:
                 return
 
     @contextmanager
-    def figures(self, row: Row, count: Callable[[], int]) -> Iterator[None]:
+    def figures(self, row: Figures, count: Callable[[], int]) -> Iterator[None]:
         """Add the rate of the block's operations to a row, and what they cost the leader."""
         cpu, start = processor_seconds(self.leader), time.perf_counter()
         yield
@@ -93,9 +93,9 @@ class Cluster:
         row["cpu_us"] = (processor_seconds(self.leader) - cpu) / count() * 1e6
         row["mib"] = resident_bytes(self.leader) / 2**20
 
-    def timed(self, size: float, work: Callable[[], object], seconds: float) -> Row:
+    def timed(self, size: float, work: Callable[[], object], seconds: float) -> Figures:
         """Repeat an operation until the time is up."""
-        row: Row = {"size": size}
+        row: Figures = {"size": size}
         times: list[float] = []
         end = time.perf_counter() + seconds
         with self.figures(row, lambda: len(times)):
@@ -140,7 +140,7 @@ def serve_clients(addresses: list[str]) -> None:
             print(json.dumps({"count": len(times), "times": times[:: len(times) // 1000 + 1]}), flush=True)
 
 
-def clients(folder: str, stack: ExitStack) -> Iterator[Row]:
+def clients(folder: str, stack: ExitStack) -> Iterator[Figures]:
     cluster = Cluster(folder, stack)
     processes: list[Any] = []
     opened = 0
@@ -152,7 +152,7 @@ def clients(folder: str, stack: ExitStack) -> Iterator[Row]:
             send(processes[-1], ["open", more])
             receive(processes[-1])
             opened += more
-        row: Row = {"size": size}
+        row: Figures = {"size": size}
         replies: list[Any] = []
 
         def count(replies: list[Any] = replies) -> int:
@@ -165,7 +165,7 @@ def clients(folder: str, stack: ExitStack) -> Iterator[Row]:
         yield {**row, "p50_us": median([seconds for reply in replies for seconds in reply["times"]]) * 1e6}
 
 
-def members(folder: str, stack: ExitStack) -> Iterator[Row]:
+def members(folder: str, stack: ExitStack) -> Iterator[Figures]:
     for size in (1, 3, 5, 7):
         with ExitStack() as cluster_stack:
             cluster = Cluster(folder, cluster_stack, size)
@@ -178,13 +178,13 @@ def members(folder: str, stack: ExitStack) -> Iterator[Row]:
 # Stored data
 
 
-def value_size(folder: str, stack: ExitStack) -> Iterator[Row]:
+def value_size(folder: str, stack: ExitStack) -> Iterator[Figures]:
     cluster = Cluster(folder, stack)
     for size in (100, 1000, 10_000, 100_000, 1_000_000):
         yield cluster.timed(size, partial(cluster.put, "k", bytes(size)), 1.5)
 
 
-def keys(folder: str, stack: ExitStack) -> Iterator[Row]:
+def keys(folder: str, stack: ExitStack) -> Iterator[Figures]:
     cluster = Cluster(folder, stack, members=1)
     stored = 0
     for size in (1000, 10_000, 100_000, 1_000_000, 3_000_000):
@@ -210,7 +210,7 @@ def keys(folder: str, stack: ExitStack) -> Iterator[Row]:
 # Watches, locks and queues
 
 
-def watches(folder: str, stack: ExitStack) -> Iterator[Row]:
+def watches(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """Each watch has its own key. An operation lasts from a put until the watch reports it."""
     cluster = Cluster(folder, stack)
     waiting: list[Any] = []
@@ -233,12 +233,12 @@ def watches(folder: str, stack: ExitStack) -> Iterator[Row]:
         yield cluster.timed(size, change, 1.5)
 
 
-def waiters(folder: str, stack: ExitStack) -> Iterator[Row]:
+def waiters(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """An operation is a hand-over of one lock: the holder releases it, and the next waiter runs."""
     cluster = Cluster(folder, stack)
 
-    async def hand_over(size: int) -> Row:
-        row: Row = {"size": size}
+    async def hand_over(size: int) -> Figures:
+        row: Figures = {"size": size}
         acquired_at: list[float] = []
         async with quorate.aio.connect(cluster.url, timeout=TIMEOUT) as client:
             first = client.lock(f"lock-{size}")
@@ -266,7 +266,7 @@ def waiters(folder: str, stack: ExitStack) -> Iterator[Row]:
         yield asyncio.run(hand_over(size))
 
 
-def queue(folder: str, stack: ExitStack, in_hand: bool) -> Iterator[Row]:
+def queue(folder: str, stack: ExitStack, in_hand: bool) -> Iterator[Figures]:
     cluster = Cluster(folder, stack)
     client = stack.enter_context(quorate.connect(cluster.url, timeout=TIMEOUT))
     jobs = client.queue("jobs")
@@ -288,12 +288,12 @@ def queue(folder: str, stack: ExitStack, in_hand: bool) -> Iterator[Row]:
         yield cluster.timed(size, take, 1.0)
 
 
-def queue_length(folder: str, stack: ExitStack) -> Iterator[Row]:
+def queue_length(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """An operation takes the first item and returns it."""
     return queue(folder, stack, False)
 
 
-def items_in_hand(folder: str, stack: ExitStack) -> Iterator[Row]:
+def items_in_hand(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """The same, while consumers hold the items at the front of the queue."""
     return queue(folder, stack, True)
 
@@ -301,7 +301,7 @@ def items_in_hand(folder: str, stack: ExitStack) -> Iterator[Row]:
 # Groups and rings
 
 
-def group(folder: str, stack: ExitStack) -> Iterator[Row]:
+def group(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """An operation lasts from the change of a member until the client's ring shows it."""
     cluster = Cluster(folder, stack)
     client = stack.enter_context(quorate.connect(cluster.url, timeout=TIMEOUT))
@@ -332,7 +332,7 @@ def group(folder: str, stack: ExitStack) -> Iterator[Row]:
         }
 
 
-def measure_ring(size: float, nodes: dict[str, float]) -> Row:
+def measure_ring(size: float, nodes: dict[str, float]) -> Figures:
     def median_seconds(work: Callable[[], object], count: int) -> float:
         times = []
         for _ in range(count):
@@ -355,12 +355,12 @@ def measure_ring(size: float, nodes: dict[str, float]) -> Row:
     }
 
 
-def ring_nodes(folder: str, stack: ExitStack) -> Iterator[Row]:
+def ring_nodes(folder: str, stack: ExitStack) -> Iterator[Figures]:
     for size in (10, 100, 1000, 10_000, 60_000):
         yield measure_ring(size, {f"node-{number}": 1.0 for number in range(size)})
 
 
-def ring_weights(folder: str, stack: ExitStack) -> Iterator[Row]:
+def ring_weights(folder: str, stack: ExitStack) -> Iterator[Figures]:
     """The size is the weight of each of 100 nodes."""
     for size in (1, 10, 100, 1000):
         yield measure_ring(size, {f"node-{number}": float(size) for number in range(100)})
@@ -374,7 +374,7 @@ RING_COLUMNS = {
     "mib": "memory, MiB",
 }
 
-MEASUREMENTS: dict[str, tuple[str, str, Callable[[str, ExitStack], Iterator[Row]]]] = {
+MEASUREMENTS: dict[str, tuple[str, str, Callable[[str, ExitStack], Iterator[Figures]]]] = {
     "clients": ("clients", "puts of 100 bytes, at most 16 outstanding per 1,000 clients", clients),
     "members": ("members", "one put of 100 bytes at a time; the rate is for 256 outstanding", members),
     "value-size": ("bytes in a value", "one put at a time", value_size),

@@ -27,10 +27,10 @@ from common.workloads import contend_with_tasks, contend_with_threads, median_ro
 LEASE = 10.0
 CONTENDERS = (2, 8, 64)
 
-Row = dict[str, Any]
+Figures = dict[str, Any]
 
 
-def uncontended(client: quorate.Client, count: int) -> Row:
+def uncontended(client: quorate.Client, count: int) -> Figures:
     """Time an uncontended ``with lock:``, which takes two durable commits."""
     lock = client.lock("alone", lease=LEASE)
 
@@ -41,7 +41,7 @@ def uncontended(client: quorate.Client, count: int) -> Row:
     return quantiles(time_calls(work, count + 1)[1:])  # the first one opens a session
 
 
-async def uncontended_in_asyncio(cluster: LedCluster, count: int) -> Row:
+async def uncontended_in_asyncio(cluster: LedCluster, count: int) -> Figures:
     times = []
     async with asyncio_client(cluster.target) as client:
         lock = client.lock("alone in a loop", lease=LEASE)
@@ -76,19 +76,19 @@ def read_held(client: quorate.Client, count: int) -> float:
     return (held - empty) / count * 1e9
 
 
-def hand_over(client: quorate.Client, contenders: int, seconds: float, name: str) -> Row:
+def hand_over(client: quorate.Client, contenders: int, seconds: float, name: str) -> Figures:
     return quantiles(
         contend_with_threads(lambda: client.lock(name, lease=LEASE, timeout=TIMEOUT), contenders, seconds).times
     )
 
 
-async def hand_over_in_asyncio(cluster: LedCluster, contenders: int, seconds: float, name: str) -> Row:
+async def hand_over_in_asyncio(cluster: LedCluster, contenders: int, seconds: float, name: str) -> Figures:
     async with asyncio_client(cluster.target) as client:
         samples = await contend_with_tasks(lambda: client.lock(name, lease=LEASE, timeout=TIMEOUT), contenders, seconds)
     return quantiles(samples.times)
 
 
-def run_rounds(cluster: LedCluster, floor: Floor, options: argparse.Namespace) -> Iterator[tuple[str, Row]]:
+def run_rounds(cluster: LedCluster, floor: Floor, options: argparse.Namespace) -> Iterator[tuple[str, Figures]]:
     for number in range(options.rounds):
         yield "floor", floor.run(1, 1000)
         yield "alone", uncontended(cluster.client, options.count)
@@ -108,7 +108,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             cluster, floor = LedCluster(stack, folder, embedded=where == "embedded"), Floor(folder)
             for number in range(2000):
                 cluster.client.put(f"key-{number}", bytes(90))
-            rows: dict[str, list[Row]] = {}
+            rows: dict[str, list[Figures]] = {}
             for name, row in run_rounds(cluster, floor, options):
                 rows.setdefault(name, []).append(row)
             medians = {name: median_round(rounds, "p50_us") for name, rounds in rows.items()}
