@@ -1,0 +1,85 @@
+"""Child processes that exchange lines of JSON, and the processor time and memory of a process."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+BENCH = Path(__file__).resolve().parents[1]
+"""The folder of the commands. A child process that imports from `common` must start through one of them."""
+TIMEOUT = 60.0
+"""Seconds after which a benchmark gives up waiting."""
+STOP_SECONDS = 20.0
+
+
+@contextmanager
+def child(command: Sequence[Any], python: str = sys.executable) -> Iterator[subprocess.Popen[str]]:
+    """Run a Python script that exits when its standard input is closed. Kill it if it does not."""
+    process = subprocess.Popen([python, *map(str, command)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert process.stdin is not None
+    assert process.stdout is not None
+    try:
+        yield process
+    finally:
+        try:
+            process.stdin.close()
+            process.wait(STOP_SECONDS)
+        except (BrokenPipeError, subprocess.TimeoutExpired):
+            process.kill()
+            process.wait()
+        process.stdout.close()
+
+
+def send(process: subprocess.Popen[str], message: Any) -> None:
+    """Write one line of JSON to a child."""
+    assert process.stdin is not None
+    process.stdin.write(json.dumps(message) + "\n")
+    process.stdin.flush()
+
+
+def receive(process: subprocess.Popen[str]) -> Any:
+    """Read one line of JSON from a child."""
+    assert process.stdout is not None
+    line = process.stdout.readline()
+    if not line:
+        raise RuntimeError("a child process has exited: see its output above")
+    return json.loads(line)
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a process, and kill it if it does not exit."""
+    process.terminate()
+    try:
+        process.wait(STOP_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def compile_c(source: Path, folder: str | Path) -> Path:
+    """Compile a C program into ``folder`` and return its path."""
+    program = Path(folder, source.stem).resolve()
+    compiler = os.environ.get("CC", "cc").split()[-1]
+    subprocess.run([compiler, "-O2", "-o", program, source, "-lpthread"], check=True)
+    return program
+
+
+def processor_seconds(pid: int) -> float:
+    """Return the processor time of the live threads of a process, to the nanosecond if the kernel counts it."""
+    try:
+        return (
+            sum(int((task / "schedstat").read_text().split()[0]) for task in Path(f"/proc/{pid}/task").iterdir()) / 1e9
+        )
+    except (FileNotFoundError, ProcessLookupError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
