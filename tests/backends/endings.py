@@ -31,8 +31,8 @@ def end_from_outside(session: Any) -> None:
     """End a session of a service as its servers do, without a message to its client."""
     if type(session).__module__.endswith("zookeeper.service"):
         end_zookeeper_session([f"{host}:{port}" for host, port in session.client.hosts], session.id)
-    elif type(session).__module__.endswith("etcd"):
-        from quorate.backends.etcd_wire import message
+    elif type(session).__module__.endswith("etcd.service"):
+        from quorate.backends.etcd.wire import message
 
         session._service.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session.id)).wait(20)
     else:

@@ -144,7 +144,7 @@ def test_guard_key_is_not_requested_while_it_has_an_owner(client, other, monkeyp
 
 
 def test_lease_beyond_the_longest_lock_delay_is_waited_for(client, other, monkeypatch):
-    monkeypatch.setattr("quorate.backends.consul_guard.DELAY_SECONDS_MOST", 1.0)
+    monkeypatch.setattr("quorate.backends.consul.guard.DELAY_SECONDS_MAX", 1.0)
     lock = other.lock("x", lease=3.0)
     assert lock.acquire()
     promised = time.monotonic() + lock.remaining

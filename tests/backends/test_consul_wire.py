@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate.backends.consul_wire import Agents, Connection
+from quorate.backends.consul.wire import Agents, Connection
 from quorate.errors import ConnectionLost
 
 

@@ -6,8 +6,8 @@ import pytest
 
 import quorate
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
-from quorate.backends.etcd import Etcd
-from quorate.backends.etcd_wire import Connection
+from quorate.backends.etcd.service import Etcd
+from quorate.backends.etcd.wire import Connection
 from quorate.backends.reply import failed
 from quorate.errors import AccessDenied, Compacted, Rejected
 from quorate.testing.torture.proxy import CLIENT, Network
@@ -70,7 +70,7 @@ def test_full_database_can_be_read_and_emptied():
 def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):
     logins = []
     greet = Etcd._greet
-    monkeypatch.setattr("quorate.backends.etcd.REFUSAL_SECONDS", (600.0, 600.0))
+    monkeypatch.setattr("quorate.backends.etcd.service.REFUSAL_SECONDS", (600.0, 600.0))
     monkeypatch.setattr(Etcd, "_greet", lambda self, connection: logins.append(self) or greet(self, connection))
     with connect(deployments.new(ETCD, "prefix-user").url.replace("secret", "wrong")) as client:
         with pytest.raises(AccessDenied):

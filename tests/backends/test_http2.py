@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorate.backends.http2 import Connection, Status
+from quorate.backends.etcd.http2 import Connection, Status
 
 config = pytest.importorskip("h2.config")
 from h2 import events  # noqa: E402

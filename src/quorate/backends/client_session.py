@@ -29,7 +29,7 @@ from quorate.backends.command import Command, Operation, Part, decode, encode_re
 from quorate.backends.deletion import delete_range
 from quorate.backends.interpreter import decide, needs_of
 from quorate.backends.reply import Reply, carry, settled
-from quorate.backends.service import REFUSED, Committed, Found, NoSpace, Row, Service, Session, Use, Write
+from quorate.backends.service import REFUSED, Committed, Found, KeyRow, NoSpace, Service, Session, Use, Write
 from quorate.client.background import BackgroundLoop
 from quorate.client.flow import Flow, Pause
 from quorate.client.flow import seconds as seconds_of
@@ -134,7 +134,7 @@ class ServiceSession:
         self._current: dict[Request, Command] = {}  # commands that are being run
         self._idle = Slot(True)  # taken while commands are run
         self._closing: Reply[None] | None = None
-        self._mark = Row(b"")
+        self._mark = KeyRow(b"")
         self._number = 0
         # Ctrl-C may interrupt this thread, and other threads may share the session, so open it in the background.
         backend.background.call(lambda: carry(self._open(), backend.at).then(self._opened))
@@ -227,7 +227,7 @@ class ServiceSession:
         background = self.backend.background
         weakref.finalize(self, lambda: _end_soon(background, session)).atexit = False
         self._ttl = session.ttl
-        self._mark = Row(b"%s%016x" % (self.backend.sessions, session.id))
+        self._mark = KeyRow(b"%s%016x" % (self.backend.sessions, session.id))
         if self.state != "opening":  # it was closed in between
             session.close()
             return
@@ -455,7 +455,7 @@ class ServiceSession:
         return self._session
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         """Commit a transaction exactly once. The result has ``revision`` 0 if an expected row has changed."""
         if self._use is Use.READING:
@@ -475,7 +475,7 @@ class ServiceSession:
         return done
 
     def _commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         while True:
             mark = self._next_mark()
@@ -510,14 +510,14 @@ class ServiceSession:
                 return done
             yield Pause(PAUSE_SECONDS)
 
-    def _recover(self, mark: Row, writes: Sequence[Write]) -> Flow[Committed]:
+    def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
         """Return the result of a transaction that its mark has shown to be committed."""
         keys = [write.key for write in writes if write.value is not None]
         found = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
         rows = {row.key: row for row in found.rows}
-        return Committed(mark.mod_revision, tuple(rows.get(write.key, Row(write.key)) for write in writes))
+        return Committed(mark.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
 
-    def _delete_without_mark(self, expected: Sequence[Row], writes: Sequence[Write]) -> Flow[Committed]:
+    def _delete_without_mark(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
         """Delete keys of a full service. The transaction is sent once, and a lost answer raises Indeterminate."""
         done: Committed = yield self._alive().commit(expected, writes)
         return done
@@ -527,7 +527,7 @@ class ServiceSession:
         value = b"%d %d %s" % (self._number, self._ttl * 1000, self._label.encode())
         return Write(self._mark.key, value, owned=True, before=self._mark, unique=True)
 
-    def _settle(self, lost: Write) -> Flow[Row | None]:
+    def _settle(self, lost: Write) -> Flow[KeyRow | None]:
         """Find out whether a transaction with a lost answer was committed. Return its mark, or None if it was not.
 
         Reading the mark is not enough, because the transaction may still arrive. So this method changes the mark. If

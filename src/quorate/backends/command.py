@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from quorate.backends.service import Row
+from quorate.backends.service import KeyRow
 from quorate.store import KeyValue, _store
 from quorate.store.views import Result
 
@@ -202,7 +202,7 @@ def encode_result(result: Result) -> bytes:
     return struct.pack("<BBQQ", result.status, result.flags, result.revision, number) + result.body
 
 
-def row_bytes(row: Row) -> bytes:
+def row_bytes(row: KeyRow) -> bytes:
     """Encode a row as in the answers of the store."""
     return b"".join(
         (
@@ -215,7 +215,7 @@ def row_bytes(row: Row) -> bytes:
     )
 
 
-def key_value(row: Row) -> KeyValue:
+def key_value(row: KeyRow) -> KeyValue:
     """Convert a row for clients."""
     found = _store.decode_key(struct.pack("<QB", row.mod_revision, 1) + row_bytes(row))[1]
     assert found is not None, "it was encoded as present"
@@ -236,7 +236,7 @@ def body_of(operation: Operation, result: object) -> bytes:
     if operation is Operation.DELETE_RANGE:
         return head + struct.pack("<BQ", 0, result)
     if operation is Operation.GET:
-        assert isinstance(result, Row), "a get reads a row"
+        assert isinstance(result, KeyRow), "a get reads a row"
         return head + (b"\1" + row_bytes(result) if result.exists else b"\0")
     if operation is Operation.RANGE:
         rows, more = _range_result(result)
@@ -244,6 +244,6 @@ def body_of(operation: Operation, result: object) -> bytes:
     return head
 
 
-def _range_result(result: object) -> tuple[Sequence[Row], bool]:
+def _range_result(result: object) -> tuple[Sequence[KeyRow], bool]:
     assert isinstance(result, tuple), "the result of a range is (rows, more)"
     return result[0], result[1]

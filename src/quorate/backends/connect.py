@@ -30,10 +30,10 @@ def _service_of(url: ServiceUrl) -> Service:
         return ZooKeeper(url)
     if url.scheme == "etcd":
         with lazy_import():
-            from quorate.backends.etcd import Etcd
+            from quorate.backends.etcd.service import Etcd
 
         return Etcd(url)
     with lazy_import():
-        from quorate.backends.consul import Consul
+        from quorate.backends.consul.service import Consul
 
     return Consul(url)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from quorate.backends import permits
 from quorate.backends.command import Command
 from quorate.backends.interpreter import deletions
-from quorate.backends.service import DELETE_ROWS, Row
+from quorate.backends.service import DELETE_ROWS, KeyRow
 from quorate.client.flow import Flow
 from quorate.errors import LimitExceeded, NotHappened
 from quorate.store.views import Result, ResultFlag, Status
@@ -26,7 +26,7 @@ def delete_range(client_session: ServiceSession, command: Command, until: float)
     half_time = (time.monotonic() + until) / 2
     while True:
         found = yield from client_session.rows_of(part, until)
-        expected: list[Row] = []
+        expected: list[KeyRow] = []
         if command.fence is not None:
             holder = yield from permits.holder_of(client_session, *command.fence, until)
             if holder is None:

@@ -19,7 +19,7 @@ from typing import Final, final
 
 from quorate.backends.permits import entries_of, events_between
 from quorate.backends.reply import Reply
-from quorate.backends.service import Row
+from quorate.backends.service import KeyRow
 from quorate.client.backend import Events
 from quorate.engine.slot import Turn
 from quorate.errors import ConnectionLost, QuorateError
@@ -27,14 +27,14 @@ from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["Change", "Mirror", "key_events", "permit_events"]
 
-EVENTS_MOST: Final = 10_000
+EVENTS_MAX: Final = 10_000
 """The most events that a mirror keeps."""
 
-MakeEvents = Callable[[dict[bytes, Row], dict[bytes, Row], int], list[WatchEvent]]
+MakeEvents = Callable[[dict[bytes, KeyRow], dict[bytes, KeyRow], int], list[WatchEvent]]
 """Returns the events between two states. The last argument is the revision of the second state."""
 
 
-def key_events(before: dict[bytes, Row], after: dict[bytes, Row], revision: int) -> list[WatchEvent]:
+def key_events(before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision: int) -> list[WatchEvent]:
     """Return the puts and deletions between two states, in the order of their revisions."""
     events = []
     for key, row in before.items():
@@ -55,7 +55,7 @@ def key_events(before: dict[bytes, Row], after: dict[bytes, Row], revision: int)
     ]
 
 
-def _event(kind: EventKind, row: Row, revision: int) -> WatchEvent:
+def _event(kind: EventKind, row: KeyRow, revision: int) -> WatchEvent:
     return WatchEvent(revision, kind, row.key, row.value, row.version, row.session, 0, 0, True)
 
 
@@ -92,7 +92,7 @@ class Mirror:
         self._hidden = hidden  # the prefix of hidden keys
         self._turn = Turn()
         self._after = after  # the revision of the first request
-        self._rows: dict[bytes, Row] = {}
+        self._rows: dict[bytes, KeyRow] = {}
         self._revision = 0  # the revision of the state, or 0 before the first one
         self._since = 0  # all changes after this revision are known
         self._events: deque[WatchEvent] = deque()
@@ -130,7 +130,7 @@ class Mirror:
 
     # The feed of the service
 
-    def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
         with self._turn.taken():
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
             if not self._revision:
@@ -143,7 +143,7 @@ class Mirror:
             self._answer()
         self.ready.set(None)
 
-    def _begin(self, state: dict[bytes, Row], since: int) -> None:
+    def _begin(self, state: dict[bytes, KeyRow], since: int) -> None:
         self._since = since
         if self._key is None or not 0 < self._after < since:
             return
@@ -152,16 +152,16 @@ class Mirror:
                 return
             row = state.get(self._key)
             if row is None:
-                self._events.append(_event(EventKind.DELETE, Row(self._key), since))
+                self._events.append(_event(EventKind.DELETE, KeyRow(self._key), since))
             else:
                 self._events.append(_event(EventKind.PUT, row, row.mod_revision))
         self._since = self._after
 
-    def _is_unchanged(self, state: dict[bytes, Row], after: int) -> bool:
+    def _is_unchanged(self, state: dict[bytes, KeyRow], after: int) -> bool:
         """Return whether a state proves that nothing has changed. In a larger range, a key may have come and gone."""
         return self._key in state and state[self._key].mod_revision <= after
 
-    def changed(self, rows: Sequence[Row], revision: int) -> None:
+    def changed(self, rows: Sequence[KeyRow], revision: int) -> None:
         with self._turn.taken():
             rows = [row for row in rows if not row.key.startswith(self._hidden)]
             before = {row.key: self._rows.pop(row.key) for row in rows if row.key in self._rows}
@@ -182,9 +182,9 @@ class Mirror:
         for _, reply in waiting:
             reply.fail(error)
 
-    def _record(self, before: dict[bytes, Row], after: dict[bytes, Row], revision: int) -> None:
+    def _record(self, before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision: int) -> None:
         self._events += self._make_events(before, after, max(revision, self._revision))
-        while len(self._events) > EVENTS_MOST:
+        while len(self._events) > EVENTS_MAX:
             self._since = max(self._since, self._events.popleft().revision)
 
     def _answer(self) -> None:
@@ -219,12 +219,12 @@ class Change(Reply[None]):
         self._known = False
         self.deleted: list[bytes] = []  # the keys that the change has deleted
 
-    def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
         if self._known or since > self._after:
             self.set(None)
         self._known = True
 
-    def changed(self, rows: Sequence[Row], revision: int) -> None:
+    def changed(self, rows: Sequence[KeyRow], revision: int) -> None:
         if not self.done:
             self.deleted = [row.key for row in rows if not row.version]
         self.set(None)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from quorate.backends.command import Command, Compare, Operation, Part, body_of
-from quorate.backends.service import Committed, Found, Row, Write
+from quorate.backends.service import Committed, Found, KeyRow, Write
 from quorate.store.views import Result, ResultFlag, Status
 
 __all__ = ["Needs", "Plan", "decide", "deletions", "needs_of"]
@@ -37,7 +37,7 @@ class Plan:
     parts: list[tuple[Operation, object]] = field(
         default_factory=list
     )  # the operations of a transaction, with their results
-    expected: list[Row] = field(default_factory=list)
+    expected: list[KeyRow] = field(default_factory=list)
     writes: list[Write] = field(default_factory=list)
 
     def result(self, done: Committed) -> Result:
@@ -67,12 +67,12 @@ def needs_of(command: Command) -> Needs:
     return Needs(tuple(keys), tuple(ranges))
 
 
-def decide(command: Command, rows: Mapping[bytes, Row], ranges: Mapping[Part, Found]) -> Plan:
+def decide(command: Command, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found]) -> Plan:
     """Return the plan for a command. ``rows`` and ``ranges`` have everything from :func:`needs_of`."""
     plan = Plan()
     if command.part is not None:
         return _decide_single(command, command.part, rows, ranges, plan)
-    read: dict[bytes, Row] = {}
+    read: dict[bytes, KeyRow] = {}
     for compare in command.compares:
         row = read[compare.key] = rows[compare.key]
         if not holds(compare, row):
@@ -96,7 +96,7 @@ def decide(command: Command, rows: Mapping[bytes, Row], ranges: Mapping[Part, Fo
 
 
 def _decide_single(
-    command: Command, part: Part, rows: Mapping[bytes, Row], ranges: Mapping[Part, Found], plan: Plan
+    command: Command, part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found], plan: Plan
 ) -> Plan:
     if command.operation is Operation.COMPARE_AND_SET:
         row = rows[part.key]
@@ -110,7 +110,7 @@ def _decide_single(
     return plan
 
 
-def _apply(part: Part, rows: Mapping[bytes, Row], ranges: Mapping[Part, Found], plan: Plan) -> object:
+def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found], plan: Plan) -> object:
     """Add the writes of one operation to the plan, and return its result."""
     row = rows.get(part.key)
     if part.operation is Operation.PUT:
@@ -154,7 +154,7 @@ def deletions(part: Part, found: Found) -> list[Write]:
     return [Write(row.key, None, before=row, span=span) for row in found.rows]
 
 
-def _number(row: Row) -> int | None:
+def _number(row: KeyRow) -> int | None:
     digits = row.value.removeprefix(b"-")
     if not digits.isdigit() or len(digits) > 19:
         return None
@@ -162,7 +162,7 @@ def _number(row: Row) -> int | None:
     return found if -INT64_END <= found < INT64_END else None
 
 
-def holds(compare: Compare, row: Row) -> bool:
+def holds(compare: Compare, row: KeyRow) -> bool:
     """Return whether a condition holds. For an absent key all numbers are 0, and it equals no value."""
     if isinstance(compare.operand, bytes):
         if not row.exists:

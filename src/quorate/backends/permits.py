@@ -14,7 +14,7 @@ session changes its entry if others wait behind it.
 
 Consul may end a session while its client still relies on it. There, each entry has a *marker* that belongs to no
 session, and that a release deletes too. A marker without its entry is a *lost* entry. It keeps its place in the queue
-until the service allows its removal; see `consul_guard.py`.
+until the service allows its removal; see `consul/guard.py`.
 
 This file first has pure functions, and then the flows that run commands in a
 :class:`~quorate.backends.client_session.ServiceSession`.
@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from quorate.backends.command import Command, Operation
-from quorate.backends.service import REFUSED, MarkingSession, Row, Write
+from quorate.backends.service import REFUSED, KeyRow, MarkingSession, Write
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.errors import Indeterminate, NotHappened, SessionLost
@@ -54,7 +54,7 @@ OPERATIONS: Final = frozenset(
 class Entry:
     """A holder or waiter, decoded from its row."""
 
-    row: Row
+    row: KeyRow
     kind: PermitKind
     capacity: int
     units: int
@@ -75,10 +75,10 @@ class Place:
     """The entry of an acquisition of this process."""
 
     name: bytes
-    row: Row
+    row: KeyRow
 
 
-def _entry(row: Row, keys: Container[bytes]) -> Entry | None:
+def _entry(row: KeyRow, keys: Container[bytes]) -> Entry | None:
     """Return the entry in a row, or None if the row is not an entry. ``keys`` are those of the whole directory."""
     key = row.key.removesuffix(MARKER)
     if key != row.key and key in keys:
@@ -96,10 +96,10 @@ def _entry(row: Row, keys: Container[bytes]) -> Entry | None:
 
 def is_entry(key: bytes) -> bool:
     """Return whether a key in the directory of a permit is that of a holder or waiter."""
-    return not key.endswith(MARKER) and _entry(Row(key, b"0"), ()) is not None
+    return not key.endswith(MARKER) and _entry(KeyRow(key, b"0"), ()) is not None
 
 
-def entries_of(rows: Iterable[Row], key: bytes = b"") -> list[Entry]:
+def entries_of(rows: Iterable[KeyRow], key: bytes = b"") -> list[Entry]:
     """Return the valid entries in order. The first one defines the kind, and entries of other kinds withdraw.
 
     With the ``key`` of an accepted entry, that entry defines the kind, and earlier entries of other kinds withdraw.
@@ -223,7 +223,7 @@ def execute(client_session: ServiceSession, command: Command, until: float) -> F
 def _acquire(client_session: ServiceSession, command: Command, until: float) -> Flow[Result]:
     directory = client_session.backend.directory(command.name)
     place = client_session.places.get(command.acquisition)
-    rows: Sequence[Row] | None = None
+    rows: Sequence[KeyRow] | None = None
     if place is None:
         if not command.waits:
             # Read the entries first, so that a refused attempt writes nothing.
@@ -234,7 +234,7 @@ def _acquire(client_session: ServiceSession, command: Command, until: float) -> 
         key = b"%s%d.%d.%d.%x.%x" % (
             directory, command.kind, command.capacity, command.units, client_session.session, command.acquisition,
         )  # fmt: skip
-        entry = Write(key, b"%d %s" % (command.now_ms, command.value), owned=True, before=Row(key), unique=True)
+        entry = Write(key, b"%d %s" % (command.now_ms, command.value), owned=True, before=KeyRow(key), unique=True)
         done = yield from client_session.commit([], [entry], until, (directory, prefix_end(directory)))
         place = client_session.places[command.acquisition] = Place(command.name, done.rows[0])
         rows = done.seen
@@ -264,7 +264,7 @@ def _withdraw(client_session: ServiceSession, acquisition: int) -> Flow[None]:
     del client_session.places[acquisition]
 
 
-def clear_lost(client_session: ServiceSession, rows: Sequence[Row]) -> Flow[Sequence[Row]]:
+def clear_lost(client_session: ServiceSession, rows: Sequence[KeyRow]) -> Flow[Sequence[KeyRow]]:
     """Remove the lost entries of a directory that no client relies on any more. Return the other rows."""
     keys = {row.key for row in rows}
     for lost in [entry for row in rows if row.key.endswith(MARKER) and (entry := _entry(row, keys)) is not None]:
@@ -305,7 +305,7 @@ def _force_release(client_session: ServiceSession, command: Command, until: floa
             writes.append(Write(entry.row.key, None, before=entry.row, unique=True))
             if not entry.is_lost:
                 note = client_session.backend.revocation(entry.session, entry.acquisition)
-                writes.append(Write(note, command.reason, before=Row(note), unique=True))
+                writes.append(Write(note, command.reason, before=KeyRow(note), unique=True))
         done = yield from client_session.commit([entry.row for entry in taken], writes, until)
         if done.revision:
             return _result(Status.OK, done.revision, len(taken))
@@ -343,7 +343,7 @@ def standing(client_session: ServiceSession, acquisition: int, until: float) -> 
     )
 
 
-def holder_of(client_session: ServiceSession, name: bytes, token: int, until: float) -> Flow[Row | None]:
+def holder_of(client_session: ServiceSession, name: bytes, token: int, until: float) -> Flow[KeyRow | None]:
     """Return the entry that holds a permit with this token. It holds the permit as long as it exists."""
     directory = client_session.backend.directory(name)
     entries = entries_of((yield from client_session.range(directory, prefix_end(directory), until, fresh=True)).rows)

@@ -27,8 +27,20 @@ from quorate.client.capabilities import Capabilities
 from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected
 
 __all__ = [
-    "DELETE_ROWS", "OWN", "REFUSED", "Committed", "Feed", "Found", "KeyReserved", "MarkingSession", "NoSpace", "Row",
-    "Service", "Session", "Use", "Write",
+    "DELETE_ROWS",
+    "OWN",
+    "REFUSED",
+    "Committed",
+    "Feed",
+    "Found",
+    "KeyReserved",
+    "KeyRow",
+    "MarkingSession",
+    "NoSpace",
+    "Service",
+    "Session",
+    "Use",
+    "Write",
 ]  # fmt: skip
 
 OWN: Final = b".quorate/backend/"
@@ -60,7 +72,7 @@ class Use(Enum):
     """A caller has opened it, and may rely on being the only owner of its keys until the deadline."""
 
 
-class Row(NamedTuple):
+class KeyRow(NamedTuple):
     """A key at the time of a read. An absent key is a row too, and all its numbers are 0.
 
     ``session`` is the id of the session that owns the key, or 0. Only the service uses ``stamp``, to detect changes of
@@ -79,7 +91,7 @@ class Row(NamedTuple):
     def exists(self) -> bool:
         return self.mod_revision != 0
 
-    def changed(self, value: bytes, revision: int) -> Row:
+    def changed(self, value: bytes, revision: int) -> KeyRow:
         """Return the row after its value was set at this revision."""
         return self._replace(value=value, mod_revision=revision, version=self.version + 1)
 
@@ -96,7 +108,7 @@ class Write(NamedTuple):
     key: bytes
     value: bytes | None
     owned: bool = False
-    before: Row | None = None
+    before: KeyRow | None = None
     unique: bool = False
     span: tuple[bytes, bytes] | None = None
 
@@ -104,7 +116,7 @@ class Write(NamedTuple):
 class Found(NamedTuple):
     """Rows at ``revision`` or later. ``more``: the range has more rows than the limit."""
 
-    rows: list[Row]
+    rows: list[KeyRow]
     revision: int
     more: bool = False
 
@@ -120,21 +132,21 @@ class Committed(NamedTuple):
     """
 
     revision: int
-    rows: tuple[Row, ...] = ()
-    seen: tuple[Row, ...] | None = None
+    rows: tuple[KeyRow, ...] = ()
+    seen: tuple[KeyRow, ...] | None = None
 
 
 class Feed(Protocol):
     """Receives the state of a range and its changes in order, from one thread at a time. Its methods never block."""
 
-    def reset(self, rows: list[Row], revision: int, since: int) -> None:
+    def reset(self, rows: list[KeyRow], revision: int, since: int) -> None:
         """Receive all rows of the range at a revision: at the start, and whenever changes may have been missed.
 
         The range has not changed since the revision ``since``. This is the revision of its last change, including
         deletions, or a later one.
         """
 
-    def changed(self, rows: list[Row], revision: int) -> None:
+    def changed(self, rows: list[KeyRow], revision: int) -> None:
         """Receive changed rows.
 
         A deleted key is a row with the revision of its deletion as ``mod_revision``, its last value and version 0.
@@ -185,7 +197,7 @@ class Session(Protocol):
         """Return the rows that the deletion of a range applies to, by a fresh read. They need not have values."""
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
         """Apply all writes at one revision if no row of ``expected`` has changed since it was read.
 
@@ -209,7 +221,7 @@ class Session(Protocol):
 class MarkingSession(Protocol):
     """A session of a service that may end it before its deadline. It writes a marker beside each entry of a permit."""
 
-    def remove_marker(self, marker: Row, session: int, *, was_held: bool) -> Reply[bool]:
+    def remove_marker(self, marker: KeyRow, session: int, *, was_held: bool) -> Reply[bool]:
         """Delete the marker of a lost entry unless its ``session`` may still rely on it. Return whether it is gone."""
 
 

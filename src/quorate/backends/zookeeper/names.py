@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from quorate.backends.service import Row
+from quorate.backends.service import KeyRow
 from quorate.client.keys import prefix_end
 
 __all__ = ["base_of", "children_of", "directory_of", "generation_of", "path_of", "row_of"]
@@ -106,7 +106,7 @@ def children_of(parts: Sequence[bytes], names: Iterable[str], start: bytes, end:
                 yield below, True
 
 
-def row_of(key: bytes, value: bytes | None, stat: Any, stamp: int | None) -> Row:
+def row_of(key: bytes, value: bytes | None, stat: Any, stamp: int | None) -> KeyRow:
     """Return the row of a node. ``stamp`` is the version of its generation node."""
     owner = stat.ephemeralOwner & (1 << 63) - 1
-    return Row(key, value or b"", stat.czxid, stat.mzxid, stat.version + 1, owner, stamp)
+    return KeyRow(key, value or b"", stat.czxid, stat.mzxid, stat.version + 1, owner, stamp)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
-from quorate.backends.service import DELETE_ROWS, Found, Row
+from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied
@@ -55,8 +55,8 @@ class Scan:
         """See :meth:`quorate.backends.service.Session.range`."""
         keys = yield from self._keys(fresh)
         if keys_only:
-            return Found([Row(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
-        rows: list[Row] = []
+            return Found([KeyRow(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
+        rows: list[KeyRow] = []
         while window := _take(keys, limit - len(rows) if limit else WINDOW):
             answers = yield from self._ask("get_async", [path_of(key) for key in window])
             rows += [row_of(window[at], value, stat, None) for at, (value, stat) in answers]
@@ -67,7 +67,7 @@ class Scan:
         keys = yield from self._keys(True)
         if len(keys) > DELETE_ROWS:  # it takes several commands anyway
             limit = min(limit, PAGE_ROWS)
-        rows: list[Row] = []
+        rows: list[KeyRow] = []
         spared = []
         while window := _take(keys, limit - len(rows) if limit else WINDOW):
             paths = [path_of(key) for key in window]

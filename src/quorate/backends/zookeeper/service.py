@@ -42,13 +42,13 @@ from kazoo.protocol.serialization import Connect
 from kazoo.protocol.states import KazooState, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, failed, no_pause
-from quorate.backends.service import Committed, Feed, Found, Row, Use, Write
+from quorate.backends.service import Committed, Feed, Found, KeyRow, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.backends.zookeeper.names import directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.scan import PAGE_ROWS, Scan
-from quorate.backends.zookeeper.watch import Watch
+from quorate.backends.zookeeper.watch import ZooKeeperWatch
 from quorate.backends.zookeeper.wire import Handler
 from quorate.backends.zookeeper.writer import Writer
 from quorate.client.capabilities import Capabilities
@@ -78,7 +78,7 @@ SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
 COMMAND_SECONDS: Final = 2.0
-TTL_LEAST: Final = 0.1
+TTL_MIN: Final = 0.1
 """The shortest timeout to try. No server accepts a shorter one, and connecting takes longer."""
 
 SASL_REQUIRED: Final = (
@@ -130,7 +130,7 @@ class ZooKeeperSession:
         self._report = report
         self._confirmed = 0.0  # when the last request with an answer of the leader was sent
         self._renewing_since: float | None = None  # when the request was sent whose answer is missing
-        self._watches: set[Watch] = set()
+        self._watches: set[ZooKeeperWatch] = set()
         self._closed: Reply[None] | None = None
         self.client: Final = service.client(ttl)
         self._handler: Final[Handler] = self.client.handler
@@ -347,7 +347,7 @@ class ZooKeeperSession:
             try:
                 value, stat = yield reply
             except NoNodeError:
-                rows.append(Row(key))
+                rows.append(KeyRow(key))
             else:
                 rows.append(row_of(key, value, stat, None if stamp is None else stamp.version))
         return Found(rows, revision or self.client.last_zxid)
@@ -366,7 +366,7 @@ class ZooKeeperSession:
     # Writing
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
         size = sum(len(path_of(write.key)) + len(write.value or b"") + 100 for write in writes)
         if size > REQUEST_BYTES:
@@ -381,7 +381,7 @@ class ZooKeeperSession:
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = Watch(self, self._service, start, end, feed)
+        watch = ZooKeeperWatch(self, self._service, start, end, feed)
         self._watches.add(watch)
         if self.over:
             watch.end()
@@ -479,7 +479,7 @@ class ZooKeeper:
     def open(
         self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED
     ) -> Reply[ServiceSession]:
-        if ttl < TTL_LEAST:
+        if ttl < TTL_MIN:
             return failed(_too_short(ttl, 4.0))
         session = ZooKeeperSession(self, ttl, report)
         self._sessions.add(session)

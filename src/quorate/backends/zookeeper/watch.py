@@ -10,7 +10,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, no_pause
-from quorate.backends.service import Feed, Row
+from quorate.backends.service import Feed, KeyRow
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.scan import WINDOW
 from quorate.client.flow import Flow
@@ -20,13 +20,13 @@ from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, 
 if TYPE_CHECKING:
     from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
-__all__ = ["Watch"]
+__all__ = ["ZooKeeperWatch"]
 
 _log = logging.getLogger("quorate.backends")
 
 
 @final
-class Watch:
+class ZooKeeperWatch:
     """Follows a range. It lists the directories and reads the nodes with watches, and reads again what has changed.
 
     ZooKeeper reports a change before it sends any newer answer. So if no change was reported while everything was read,
@@ -53,7 +53,7 @@ class Watch:
         self._directories: dict[str, list[bytes]] = {self._base: self._parts} if self._key is None else {}
         self._unread = {*self._keys, *self._directories}
         self._names: dict[str, set[str]] = {}  # the children of each directory that need no further look
-        self._rows: dict[bytes, Row] = {}
+        self._rows: dict[bytes, KeyRow] = {}
         self._changed: set[bytes] | None = None  # keys that the feed has to learn of; None if it needs all
         self._since = 0  # the revision of the last change
 
@@ -67,7 +67,7 @@ class Watch:
         self._unread.add(event.path)
         if self._key in self._rows and event.type == EventType.DELETED and not self.stopped:
             revision = self._session.client.last_zxid + 1  # the deletion may be later; its revision is not known yet
-            self._feed.changed([Row(self._key, self._rows.pop(self._key).value, 0, revision)], revision)
+            self._feed.changed([KeyRow(self._key, self._rows.pop(self._key).value, 0, revision)], revision)
             if isinstance(self._feed, Reply) and self._feed.done:
                 return  # the caller wanted only the first change
         self.refresh()
@@ -107,7 +107,9 @@ class Watch:
         if changed is None:
             self._feed.reset([self._rows[key] for key in sorted(self._rows)], revision, min(self._since, revision))
         elif changed:
-            self._feed.changed([self._rows.get(key) or Row(key, b"", 0, revision) for key in sorted(changed)], revision)
+            self._feed.changed(
+                [self._rows.get(key) or KeyRow(key, b"", 0, revision) for key in sorted(changed)], revision
+            )
 
     def _request(self, path: str) -> Reply[Any]:
         session = self._session

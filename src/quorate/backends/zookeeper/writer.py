@@ -19,7 +19,7 @@ from kazoo.exceptions import (
 from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, Transaction
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
-from quorate.backends.service import Committed, Row, Write
+from quorate.backends.service import Committed, KeyRow, Write
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.scan import TAG, TALLY
 from quorate.backends.zookeeper.wire import CreateContainer
@@ -64,7 +64,7 @@ class Writer:
         return list(acl)
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
     ) -> Flow[Committed]:
         """See :meth:`quorate.backends.service.Session.commit`."""
         self._acl = self._acl or (yield from self._choose_acl())
@@ -118,7 +118,7 @@ class Writer:
         return done._replace(seen=alone) if alone else done  # otherwise other rows would have to be read
 
     def _steps(
-        self, expected: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row | None]
+        self, expected: dict[bytes, KeyRow], writes: Sequence[Write], known: dict[bytes, KeyRow | None]
     ) -> Iterator[tuple[str, bytes, Any]]:
         """Yield (purpose, key, operation) for each operation of the transaction."""
         written = {write.key for write in writes}
@@ -172,7 +172,7 @@ class Writer:
         steps: Sequence[tuple[str, bytes, Any]],
         results: Sequence[Any],
         writes: Sequence[Write],
-        known: dict[bytes, Row | None],
+        known: dict[bytes, KeyRow | None],
         revision: int,
     ) -> Committed:
         """Return the rows after the transaction."""
@@ -183,7 +183,7 @@ class Writer:
             path = path_of(write.key)
             stat: Any = stats.get(path)
             if write.value is None:
-                rows.append(Row(write.key))
+                rows.append(KeyRow(write.key))
             elif hasattr(stat, "mzxid"):
                 before = known[write.key]
                 rows.append(row_of(write.key, write.value, stat, None if before is None else before.stamp))
@@ -191,7 +191,7 @@ class Writer:
                 generation = stats.get(self._service.generation(path))
                 stamp = None if generation is None else generation.version
                 owner = self._session.id if write.owned else 0
-                rows.append(Row(write.key, write.value, revision, revision, 1, owner, stamp))
+                rows.append(KeyRow(write.key, write.value, revision, revision, 1, owner, stamp))
         return Committed(revision, tuple(rows))
 
     def _make_directory(self, path: str) -> Flow[None]:

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes
 
-from quorate.backends.service import OWN, Row
+from quorate.backends.service import OWN, KeyRow
 from quorate.client.keys import prefix_end
 
 __all__ = ["id_of", "key_of", "name_of", "names_of", "path_of", "request_of", "row_of", "rows_of"]
@@ -96,15 +96,17 @@ def id_of(session: str) -> int:
     return int(session.replace("-", "")[:16], 16) >> 1 or 1
 
 
-def row_of(key: bytes, value: bytes, found: dict[str, Any]) -> Row:
+def row_of(key: bytes, value: bytes, found: dict[str, Any]) -> KeyRow:
     """Convert a row of Consul. Its stamp is the name of its session. Consul has no versions."""
     created, changed, session = found["CreateIndex"], found["ModifyIndex"], found.get("Session")
-    return Row(key, value, created, changed, 1 if created == changed else 2, id_of(session) if session else 0, session)
+    return KeyRow(
+        key, value, created, changed, 1 if created == changed else 2, id_of(session) if session else 0, session
+    )
 
 
-def rows_of(items: Iterable[dict[str, Any]], start: bytes, end: bytes) -> list[Row]:
+def rows_of(items: Iterable[dict[str, Any]], start: bytes, end: bytes) -> list[KeyRow]:
     """Return the rows of an answer that are in a range, in order."""
-    rows: dict[bytes, Row] = {}
+    rows: dict[bytes, KeyRow] = {}
     for item in items:
         key = key_of(item["Key"])
         if start <= key and (not end or key < end) and (key not in rows or item["Key"] == name_of(key)):

@@ -4,9 +4,9 @@
 so that the put would have no new revision. So each write also changes the *flags* of the key.
 
 **Sessions** have no health checks, because a check may end the session of a healthy client (patroni#522). Consul ends a
-session after one to two times its time to live without a renewal, or earlier; `consul_guard.py` deals with that.
+session after one to two times its time to live without a renewal, or earlier; `guard.py` deals with that.
 
-`consul_names.py` stores the keys as text, and `consul_watch.py` follows them.
+`names.py` stores the keys as text, and `watch.py` follows them.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.consul_guard import OPERATIONS_MOST, Guard, lock_delay
-from quorate.backends.consul_names import id_of, key_of, name_of, names_of, path_of, request_of, row_of, rows_of
-from quorate.backends.consul_watch import Watch
-from quorate.backends.consul_wire import Agents, Answer
+from quorate.backends.consul.guard import OPERATIONS_MAX, Guard, lock_delay
+from quorate.backends.consul.names import id_of, key_of, name_of, names_of, path_of, request_of, row_of, rows_of
+from quorate.backends.consul.watch import ConsulWatch
+from quorate.backends.consul.wire import Agents, Answer
 from quorate.backends.reply import Reply, carry, failed, no_pause
-from quorate.backends.service import OWN, Committed, Feed, Found, KeyReserved, Row, Use, Write
+from quorate.backends.service import OWN, Committed, Feed, Found, KeyReserved, KeyRow, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
@@ -63,9 +63,9 @@ PAUSE_SECONDS: Final = 0.1
 
 
 def _check_size(operations: int) -> None:
-    if operations > OPERATIONS_MOST:
+    if operations > OPERATIONS_MAX:
         raise LimitExceeded(
-            f"Consul takes {OPERATIONS_MOST} operations in one transaction, and this one needs at least {operations}; "
+            f"Consul takes {OPERATIONS_MAX} operations in one transaction, and this one needs at least {operations}; "
             "write fewer keys at once"
         )
 
@@ -92,7 +92,7 @@ class ConsulSession:
         self.ttl = ttl
         self.name = ""  # its name in Consul
         self.report: Final = report
-        self.watches: Final[set[Watch]] = set()
+        self.watches: Final[set[ConsulWatch]] = set()
         self.label: Final = label
         self.use: Final = use
         self.guard: Final = Guard(self, service)
@@ -224,7 +224,7 @@ class ConsulSession:
         # The index of a key that never existed is the latest index.
         items, revision = yield from self._items(keys or [self._service.absent], fresh)
         rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
-        return Found([rows.get(key) or Row(key) for key in keys], revision)
+        return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
 
     def _items(self, keys: Iterable[bytes], fresh: bool) -> Flow[tuple[dict[str, dict[str, Any]], int]]:
         """Return what Consul stores under the names of some keys, and the revision."""
@@ -249,7 +249,7 @@ class ConsulSession:
         answer = yield from self._read(name, "keys" if keys_only else query, fresh)
         if keys_only:
             keys = sorted(set(map(key_of, answer.body or ())))
-            rows = [Row(key) for key in keys if start <= key and (not end or key < end)]
+            rows = [KeyRow(key) for key in keys if start <= key and (not end or key < end)]
         else:
             rows = rows_of(answer.body or (), start, end)
         return Found(rows[:limit] if limit else rows, answer.revision, 0 < limit < len(rows))
@@ -257,11 +257,11 @@ class ConsulSession:
     # Writing
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
         return carry(self._commit({row.key: row for row in expected}, writes, look), no_pause)
 
-    def remove_marker(self, marker: Row, session: int, *, was_held: bool) -> Reply[bool]:
+    def remove_marker(self, marker: KeyRow, session: int, *, was_held: bool) -> Reply[bool]:
         return carry(self.guard.remove_marker(marker, session, was_held), no_pause)
 
     def _names(self, keys: Iterable[bytes]) -> Flow[dict[bytes, list[str]]]:
@@ -271,9 +271,9 @@ class ConsulSession:
         return {key: names for key in ambiguous if (names := [name for name in names_of(key) if name in items])}
 
     def _commit(
-        self, guards: dict[bytes, Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+        self, guards: dict[bytes, KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
-        known: dict[bytes, Row] = {}  # rows that were read after Consul refused a write without a guard
+        known: dict[bytes, KeyRow] = {}  # rows that were read after Consul refused a write without a guard
         _check_size(len(writes))
         names = yield from self._names([*guards, *(write.key for write in writes)])
         markers = yield from self.guard.prepare(writes)
@@ -309,7 +309,7 @@ class ConsulSession:
         rows = []
         for write in writes:
             if write.value is None:
-                rows.append(Row(write.key))
+                rows.append(KeyRow(write.key))
                 continue
             row = row_of(write.key, write.value, written[(names.get(write.key) or names_of(write.key))[0]])
             if row.session and not write.owned:
@@ -320,14 +320,18 @@ class ConsulSession:
         return Committed(max((each["ModifyIndex"] for each in results), default=0), tuple(rows), seen)
 
     def _operations(
-        self, guards: dict[bytes, Row], writes: Sequence[Write], known: dict[bytes, Row], names: dict[bytes, list[str]]
+        self,
+        guards: dict[bytes, KeyRow],
+        writes: Sequence[Write],
+        known: dict[bytes, KeyRow],
+        names: dict[bytes, list[str]],
     ) -> Iterator[tuple[bytes, dict[str, Any]]]:
         """Yield the operations of a transaction with their keys."""
 
         def operation(key: bytes, verb: str, **more: Any) -> tuple[bytes, dict[str, Any]]:
             return key, {"Verb": verb, "Key": names[key][0] if key in names else name_of(key), **more}
 
-        def check(row: Row) -> tuple[bytes, dict[str, Any]]:
+        def check(row: KeyRow) -> tuple[bytes, dict[str, Any]]:
             if row.exists:
                 return operation(row.key, "check-index", Index=row.mod_revision)
             return operation(row.key, "check-not-exists")
@@ -338,7 +342,7 @@ class ConsulSession:
                 yield check(row)
         for write in writes:
             guard = guards.get(write.key)
-            before = guard or known.get(write.key) or Row(write.key)
+            before = guard or known.get(write.key) or KeyRow(write.key)
             if write.value is None:
                 if guard is not None:
                     yield check(guard)
@@ -365,7 +369,7 @@ class ConsulSession:
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = Watch(self._service, self.watches, start, end, feed)
+        watch = ConsulWatch(self._service, self.watches, start, end, feed)
         if self.over or self._service.over:
             watch.end()
         else:

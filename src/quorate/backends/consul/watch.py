@@ -9,16 +9,16 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final, final
 
-from quorate.backends.consul_names import path_of, request_of, rows_of
-from quorate.backends.consul_wire import Connection
+from quorate.backends.consul.names import path_of, request_of, rows_of
+from quorate.backends.consul.wire import Connection
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
 
 if TYPE_CHECKING:
-    from quorate.backends.consul import Consul
+    from quorate.backends.consul.service import Consul
 
-__all__ = ["Watch"]
+__all__ = ["ConsulWatch"]
 
 WATCH_SECONDS: Final = 60
 """The timeout of a blocking query. Consul adds up to a sixteenth."""
@@ -27,10 +27,10 @@ PAUSE_SECONDS: Final = 0.1
 
 
 @final
-class Watch:
+class ConsulWatch:
     """Repeats blocking queries for a range. Consul answers when something has changed."""
 
-    def __init__(self, service: Consul, siblings: set[Watch], start: bytes, end: bytes, feed: Feed) -> None:
+    def __init__(self, service: Consul, siblings: set[ConsulWatch], start: bytes, end: bytes, feed: Feed) -> None:
         self._service = service
         self._siblings = siblings  # the watches of its session
         self._start = start

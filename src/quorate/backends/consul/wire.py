@@ -33,7 +33,7 @@ from quorate.errors import (
 
 __all__ = ["Agents", "Answer", "Connection"]
 
-THREADS_MOST: Final = 32
+THREADS_MAX: Final = 32
 """The most concurrent requests without watches."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
@@ -209,7 +209,7 @@ class Agents:
         self._on_failure = on_failure
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._own = threading.local()  # `jobs`: the requests of callbacks in a thread of `_work`
-        self._startable: Slot[bool] = Slot(*[True] * THREADS_MOST)  # a value for each thread that can be started
+        self._startable: Slot[bool] = Slot(*[True] * THREADS_MAX)  # a value for each thread that can be started
         self._unstarted = Slot(True)  # taken by the first request
         self._waiting: Slot[bool] = Slot()  # a value for each thread that waits for work
 
@@ -287,5 +287,5 @@ class Agents:
 
     def close(self) -> None:
         """End the threads after their current jobs."""
-        for _ in range(THREADS_MOST):
+        for _ in range(THREADS_MAX):
             self._jobs.put(None)

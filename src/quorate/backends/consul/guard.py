@@ -20,25 +20,25 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, final
 
-from quorate.backends.consul_names import name_of
+from quorate.backends.consul.names import name_of
 from quorate.backends.permits import MARKER
-from quorate.backends.service import Row, Use, Write
+from quorate.backends.service import KeyRow, Use, Write
 from quorate.client.flow import Flow
 
 if TYPE_CHECKING:
-    from quorate.backends.consul import Consul, ConsulSession
+    from quorate.backends.consul.service import Consul, ConsulSession
 
-__all__ = ["OPERATIONS_MOST", "Guard", "lock_delay"]
+__all__ = ["OPERATIONS_MAX", "Guard", "lock_delay"]
 
-OPERATIONS_MOST: Final = 64
+OPERATIONS_MAX: Final = 64
 """The most operations of a transaction."""
-DELAY_SECONDS_MOST: Final = 60.0
+DELAY_SECONDS_MAX: Final = 60.0
 """The longest lock delay of Consul."""
 
 
 def lock_delay(ttl: float) -> float:
     """Return the lock delay for a time to live."""
-    return min(ttl, DELAY_SECONDS_MOST)
+    return min(ttl, DELAY_SECONDS_MAX)
 
 
 def _operation(verb: str, key: bytes, value: bytes = b"", **more: Any) -> dict[str, Any]:
@@ -82,7 +82,7 @@ class Guard:
                 operations.append((marker, _operation("set", marker, b"%d" % (session.ttl * 1000))))
                 self._reserved[write.key] = None
             elif write.value is None and write.key.startswith(self._permits):
-                if 2 * len(writes) <= OPERATIONS_MOST:  # after a large forced release, the successors delete them
+                if 2 * len(writes) <= OPERATIONS_MAX:  # after a large forced release, the successors delete them
                     operations.append((marker, _operation("delete", marker)))
             elif write.owned and not write.unique and session.use is Use.PRIVATE:
                 self._reserved[write.key] = None
@@ -128,7 +128,7 @@ class Guard:
 
     def release_keys(self) -> Flow[None]:
         """Delete the keys and markers that the session still has, the newest first, so that no successor waits."""
-        while keys := list(self._reserved)[-(OPERATIONS_MOST // 3) :]:
+        while keys := list(self._reserved)[-(OPERATIONS_MAX // 3) :]:
             operations = []
             for key in keys:
                 operations += [_operation("check-session", key, Session=self._session.name), _operation("delete", key)]
@@ -140,7 +140,7 @@ class Guard:
 
     # The end of other sessions
 
-    def remove_marker(self, marker: Row, owner: int, was_held: bool) -> Flow[bool]:
+    def remove_marker(self, marker: KeyRow, owner: int, was_held: bool) -> Flow[bool]:
         """See :class:`~quorate.backends.service.MarkingSession`."""
         delete = _operation("delete", marker.key)
         key = self._guard_key(owner)
@@ -154,12 +154,12 @@ class Guard:
             # Consul checks the delay before it orders a write. An attempt would succeed if the companion ended between.
             return False
         take_guard = [_operation("lock", key, Session=self._session.name), _operation("delete", key)]
-        rest = int(marker.value.partition(b" ")[0]) / 1000 - DELAY_SECONDS_MOST
+        rest = int(marker.value.partition(b" ")[0]) / 1000 - DELAY_SECONDS_MAX
         if rest <= 0:
             return not (yield from self._transact([*take_guard, delete]))
         if not marker.session and not (yield from self._transact(take_guard)):
             # The lease is longer than the delay. A session that is never renewed deletes the marker after the rest.
-            timer = yield self._service.create_session("timer of a lost permit", max(rest, DELAY_SECONDS_MOST), 0.0)
+            timer = yield self._service.create_session("timer of a lost permit", max(rest, DELAY_SECONDS_MAX), 0.0)
             unchanged = _operation("check-index", marker.key, Index=marker.mod_revision)
             yield from self._transact(
                 [unchanged, _operation("lock", marker.key, marker.value, Session=timer.body["ID"])]

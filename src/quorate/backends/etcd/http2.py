@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import unquote
 
-from quorate.backends import http2_frames as http2
-from quorate.backends.http2_frames import frame
+from quorate.backends.etcd import http2_frames as http2
+from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.slot import Slot
 
 __all__ = ["Call", "Connection", "Status"]

@@ -6,29 +6,31 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Any, Final, final
 
-from quorate.backends.etcd_wire import DELETED, Connection, message, range_request, row_of
+from quorate.backends.etcd.wire import DELETED, Connection, message, range_request, row_of
 from quorate.backends.reply import Reply
-from quorate.backends.service import Feed, Row
+from quorate.backends.service import Feed, KeyRow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected
 
 if TYPE_CHECKING:
-    from quorate.backends.etcd import Etcd
+    from quorate.backends.etcd.service import Etcd
 
-__all__ = ["Watch", "WatchStream"]
+__all__ = ["EtcdWatch", "WatchStream"]
 
 CREATE_SECONDS: Final = 5.0
 """The time to wait for the confirmation of a watch before the client connects again."""
 
 
 @final
-class Watch:
+class EtcdWatch:
     """Reads a range once, and then receives every change, even after the client has connected again.
 
     ``siblings`` are the watches of its session. It is one of them until it ends.
     """
 
-    def __init__(self, service: Etcd, siblings: set[Watch], start: bytes, end: bytes, after: int, feed: Feed) -> None:
+    def __init__(
+        self, service: Etcd, siblings: set[EtcdWatch], start: bytes, end: bytes, after: int, feed: Feed
+    ) -> None:
         self.alive: Final = Slot(True)  # taken by the call that ends it
         self._service = service
         self._siblings = siblings
@@ -86,7 +88,7 @@ class Watch:
             rows = []
             for event in events:
                 if event.type == DELETED:
-                    rows.append(Row(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
+                    rows.append(KeyRow(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
                 else:
                     rows.append(row_of(event.kv))
             self._after = revision
@@ -126,17 +128,17 @@ class WatchStream:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._watches: dict[int, Watch] = {}
-        self._ids: dict[Watch, int] = {}
-        self._unconfirmed: dict[Watch, None] = {}  # only the first has been requested
+        self._watches: dict[int, EtcdWatch] = {}
+        self._ids: dict[EtcdWatch, int] = {}
+        self._unconfirmed: dict[EtcdWatch, None] = {}  # only the first has been requested
         self._requested: float | None = None  # when that was
         self._send = connection.stream("Watch/Watch", self._handle_response)
 
-    def add(self, watch: Watch) -> None:
+    def add(self, watch: EtcdWatch) -> None:
         """Create a watch, unless this stream has it already."""
         self._connection.soon(lambda: self._add(watch))
 
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: EtcdWatch) -> None:
         """Cancel a watch that has ended."""
         self._connection.soon(lambda: self._cancel(watch))
 
@@ -146,7 +148,7 @@ class WatchStream:
         if requested is not None and now - requested > CREATE_SECONDS:
             self._connection.fail(f"etcd at {self._connection.address} does not confirm a watch")
 
-    def _add(self, watch: Watch) -> None:
+    def _add(self, watch: EtcdWatch) -> None:
         if watch not in self._ids and not self._connection.why:
             self._unconfirmed[watch] = None
             self._request_next()
@@ -156,7 +158,7 @@ class WatchStream:
             self._requested = time.monotonic()
             self._send(message["WatchRequest"](create_request=next(iter(self._unconfirmed)).request()))
 
-    def _cancel(self, watch: Watch) -> None:
+    def _cancel(self, watch: EtcdWatch) -> None:
         number = self._ids.pop(watch, None)
         if number is not None:
             del self._watches[number]

@@ -10,10 +10,10 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends import http2
-from quorate.backends.http2 import Status
+from quorate.backends.etcd import http2
+from quorate.backends.etcd.http2 import Status
 from quorate.backends.reply import Reply
-from quorate.backends.service import NoSpace, Row
+from quorate.backends.service import KeyRow, NoSpace
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -117,9 +117,9 @@ METHODS: Final = {
 CLOSE_SECONDS: Final = 1.0
 
 
-def row_of(kv: Any) -> Row:
+def row_of(kv: Any) -> KeyRow:
     """Convert a KeyValue."""
-    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+    return KeyRow(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def range_request(start: bytes, end: bytes, **options: Any) -> Any:

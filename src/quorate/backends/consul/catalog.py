@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote
 
-from quorate.backends.consul import Consul
-from quorate.backends.consul_wire import Answer, Connection
+from quorate.backends.consul.service import Consul
+from quorate.backends.consul.wire import Answer, Connection
 from quorate.client.flow import Flow, Pause
 from quorate.errors import ConnectionLost, InvalidArgument, NoQuorum, QuorateError, Rejected
 

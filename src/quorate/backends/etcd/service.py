@@ -18,10 +18,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.etcd_watch import Watch, WatchStream
-from quorate.backends.etcd_wire import CREATE, MOD, Connection, message, range_request, row_of
+from quorate.backends.etcd.watch import EtcdWatch, WatchStream
+from quorate.backends.etcd.wire import CREATE, MOD, Connection, message, range_request, row_of
 from quorate.backends.reply import Reply, carry, failed, no_pause, settled
-from quorate.backends.service import OWN, Committed, Feed, Found, Row, Use, Write
+from quorate.backends.service import OWN, Committed, Feed, Found, KeyRow, Use, Write
 from quorate.backends.service import Session as ServiceSession
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
@@ -76,7 +76,7 @@ class _Session:
         self.over = False
         self.id = 0
         self.ttl = ttl
-        self.watches: Final[set[Watch]] = set()
+        self.watches: Final[set[EtcdWatch]] = set()
         self.report: Final = report
         self._service = service
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
@@ -221,7 +221,7 @@ class _Session:
     # Writing
 
     def commit(
-        self, expected: Sequence[Row], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
         guards = {row.key: row for row in expected}
         request = message["TxnRequest"]()
@@ -271,19 +271,19 @@ class _Session:
         self._ask("KV/Txn", request).then(take)
         return reply
 
-    def _written(self, write: Write, before: Row | None, previous: Any, revision: int) -> Row:
+    def _written(self, write: Write, before: KeyRow | None, previous: Any, revision: int) -> KeyRow:
         """Return the row after a write. ``previous`` is etcd's previous row, if it was requested."""
         if write.value is None:
-            return Row(write.key)
+            return KeyRow(write.key)
         created, version = (
             (previous.create_revision, previous.version) if before is None else (before.create_revision, before.version)
         )
-        return Row(write.key, write.value, created or revision, revision, version + 1, self.id if write.owned else 0)
+        return KeyRow(write.key, write.value, created or revision, revision, version + 1, self.id if write.owned else 0)
 
     # Watching
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
-        watch = Watch(self._service, self.watches, start, end, after, feed)
+        watch = EtcdWatch(self._service, self.watches, start, end, after, feed)
         if self.over:
             watch.end()
         else:
@@ -297,10 +297,10 @@ def _without_prefix(start: bytes, end: bytes, prefix: bytes) -> list[tuple[bytes
     return [(first, last) for first, last in parts if not last or first < last]
 
 
-def _in_order(keys: Sequence[bytes], kvs: Iterable[Any]) -> list[Row]:
+def _in_order(keys: Sequence[bytes], kvs: Iterable[Any]) -> list[KeyRow]:
     """Return a row for each key."""
     rows = {kv.key: row_of(kv) for kv in kvs}
-    return [rows.get(key) or Row(key) for key in keys]
+    return [rows.get(key) or KeyRow(key) for key in keys]
 
 
 @final

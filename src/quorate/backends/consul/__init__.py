@@ -1,0 +1,1 @@
+"""The backend for Consul, over its HTTP interface."""

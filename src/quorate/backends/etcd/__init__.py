@@ -1,0 +1,1 @@
+"""The backend for etcd, over its gRPC interface."""
