@@ -29,11 +29,12 @@ def end_zookeeper_session(addresses: Iterable[str], number: int) -> None:
 
 def end_from_outside(session: Any) -> None:
     """End a session of a service as its servers do, without a message to its client."""
-    if type(session).__module__.endswith("zookeeper.service"):
-        end_zookeeper_session([f"{host}:{port}" for host, port in session.client.hosts], session.id)
-    elif type(session).__module__.endswith("etcd.service"):
+    module = type(session).__module__
+    if "zookeeper" in module:
+        end_zookeeper_session([f"{host}:{port}" for host, port in session._connection.client.hosts], session.id)
+    elif "etcd" in module:
         from quorate.backends.etcd.wire import message
 
-        session._service.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session.id)).wait(20)
+        session._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session.id)).wait(20)
     else:
-        session._service.agents.ask("PUT", f"/v1/session/destroy/{session.name}").wait(20)
+        session._agents.ask("PUT", f"/v1/session/destroy/{session._lease.name}").wait(20)

@@ -6,7 +6,7 @@ import pytest
 
 import quorate
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
-from quorate.backends.etcd.service import Etcd
+from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.wire import Connection
 from quorate.backends.reply import failed
 from quorate.errors import AccessDenied, Compacted, Rejected
@@ -33,7 +33,7 @@ def test_watch_raises_compacted_if_changes_are_gone_after_a_disconnect(deploymen
         writer.put_many({"key": b"first", "idle": b"first"})
         assert all(watch.next(PATIENCE).value == b"first" for watch in [*changing, idle])
         network.set([(CLIENT, "m0"), ("m0", CLIENT)], cut=True)
-        client._core.backend.service._connection.fail("the test does not wait for the timeout")
+        client._core.backend.service._channel.connection.fail("the test does not wait for the timeout")
         until(lambda: client._core.backend.service.trouble, PATIENCE)
         revisions = [writer.put("key", b"%d" % number) for number in range(7)]
         ask(deployment.cluster, "/v3/kv/compaction", {"revision": revisions[-1]})
@@ -69,9 +69,9 @@ def test_full_database_can_be_read_and_emptied():
 
 def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):
     logins = []
-    greet = Etcd._greet
-    monkeypatch.setattr("quorate.backends.etcd.service.REFUSAL_SECONDS", (600.0, 600.0))
-    monkeypatch.setattr(Etcd, "_greet", lambda self, connection: logins.append(self) or greet(self, connection))
+    greet = Members._greet
+    monkeypatch.setattr("quorate.backends.etcd.leases.REFUSAL_SECONDS", (600.0, 600.0))
+    monkeypatch.setattr(Members, "_greet", lambda self, connection: logins.append(self) or greet(self, connection))
     with connect(deployments.new(ETCD, "prefix-user").url.replace("secret", "wrong")) as client:
         with pytest.raises(AccessDenied):
             client.wait_ready()
@@ -79,7 +79,7 @@ def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):
         for call in [lambda: client.get("key"), lambda: client.put("key", b"")] * 5:
             with pytest.raises(AccessDenied):
                 call()
-        assert client._core.backend.service not in logins
+        assert client._core.backend.service._keeper.members not in logins
 
 
 def test_status_that_only_root_may_read_is_not_needed(deployments, monkeypatch):

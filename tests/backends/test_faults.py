@@ -15,7 +15,7 @@ import quorate
 from backends.endings import end_zookeeper_session
 from backends.servers import Cluster, Unavailable
 from backends.torture import Servers, run
-from quorate.backends.consul.service import id_of
+from quorate.backends.consul.names import id_of
 from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture.proxy import Network

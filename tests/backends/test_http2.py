@@ -85,8 +85,8 @@ class Server:
                 self.end(number, 0, "")
                 del self.unsent[number]
 
-    def end(self, number: int, code: int, words: str) -> None:
-        trailers = [(b"grpc-status", b"%d" % code), (b"grpc-message", words.encode())]
+    def end(self, number: int, code: int, details: str) -> None:
+        trailers = [(b"grpc-status", b"%d" % code), (b"grpc-message", details.encode())]
         self.protocol.send_headers(number, trailers, end_stream=True)
 
 
@@ -151,16 +151,16 @@ def test_ping_is_answered_without_other_traffic(connect: Any) -> None:
 
 
 def test_error_text_may_need_several_frames(connect: Any) -> None:
-    words = "too much, " * 3000 + "at once"
+    details = "too much, " * 3000 + "at once"
 
     def refuse(server: Server, number: int, _: bytes) -> None:
         server.send_headers(number)
-        server.end(number, 8, words)
+        server.end(number, 8, details)
 
     _, client = connect({}, refuse)
     _, status = client.ask(b"question").get(timeout=PATIENCE)
     assert isinstance(status, Status)
-    assert (status.code, status.words, status.unsent) == (8, words, False)
+    assert (status.code, status.details, status.unsent) == (8, details, False)
 
 
 def test_refused_call_is_reported_as_unsent(connect: Any) -> None:

@@ -24,7 +24,7 @@ def client(plain_url: str) -> Iterator[quorate.Client]:
 
 def replace_next_commit(client: quorate.Client, commit: Callable[..., Reply[Any]]) -> Callable[..., Reply[Any]]:
     """Replace the next commit in the session of a client. Return the session's own method."""
-    (client_session,) = client._core.backend._pools.values()
+    (client_session,) = client._core.backend._sessions._writers.values()
     session = client_session._session
     real = session.commit
 

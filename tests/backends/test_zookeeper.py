@@ -144,8 +144,8 @@ def test_missing_answer_ends_the_connection_but_not_the_session(client: quorate.
     lock = client.lock("x", lease=5.0)
     assert lock.acquire()
     session = client._core.backend.pooled(5.0)._session
-    unanswered = session.client.handler.async_result()
-    session.client._pending.appendleft((None, unanswered, -99))
+    unanswered = session._connection.client.handler.async_result()
+    session._connection.client._pending.appendleft((None, unanswered, -99))
     lock.release()
     assert isinstance(unanswered.exception, RuntimeError)
     assert client.lock("x", lease=5.0).acquire(20)

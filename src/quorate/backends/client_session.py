@@ -1,13 +1,8 @@
 """A session over any service that runs commands exactly once and in order.
 
-For a Quorate cluster, `engine/client_session.pxi` does the same natively. Here each command reads the rows that it
-needs, decides, and commits. It starts again if a row has changed in between.
-
-To run each command exactly once, the session owns a row, its *mark*, which every transaction expects and changes. After
-a lost answer, the mark shows whether the transaction was committed, and prevents it from being committed later. The
-mark also has the name of the client for operators. A session that only reads is never *activated*, and has no mark.
-
-The local deadline ends the session in this process before the service ends it.
+For a Quorate cluster, `engine/client_session.pxi` does the same natively. This file opens the session, queues its
+commands for `executor.py`, and ends it at its local deadline, before the service does. A session that only reads is
+never *activated*, and so writes nothing.
 """
 
 from __future__ import annotations
@@ -17,65 +12,34 @@ import itertools
 import logging
 import math
 import os
-import random
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, final
+from collections.abc import Callable
+from typing import Final, final
 
-from quorate.backends import permits
-from quorate.backends.command import Command, Operation, Part, decode, encode_result
-from quorate.backends.deletion import delete_range
-from quorate.backends.interpreter import decide, needs_of
+from quorate.backends.command import Command, Operation, decode, encode_result
+from quorate.backends.executor import Executor
+from quorate.backends.layout import Layout
+from quorate.backends.link import Link, weakly
 from quorate.backends.reply import Reply, carry, settled
-from quorate.backends.service import REFUSED, Committed, Found, KeyRow, NoSpace, Service, Session, Use, Write
+from quorate.backends.service import Session, Use
+from quorate.backends.transactions import Transactions
 from quorate.client.background import BackgroundLoop
-from quorate.client.flow import Flow, Pause
+from quorate.client.flow import Flow
 from quorate.client.flow import seconds as seconds_of
 from quorate.engine.slot import Slot
-from quorate.errors import (
-    Indeterminate,
-    NodeFailed,
-    NoQuorum,
-    NotHappened,
-    QuorateError,
-    SessionLost,
-)
+from quorate.errors import Indeterminate, NodeFailed, NoQuorum, NotHappened, QuorateError, SessionLost
 from quorate.store.views import Result, ResultFlag, Status
 
-if TYPE_CHECKING:
-    from quorate.backends.backend import ServiceBackend
+__all__ = ["ServiceSession"]
 
-__all__ = ["Request", "ServiceSession", "unanswered", "weakly"]
-
-PAUSE_SECONDS: Final = 0.02
-"""Seconds between attempts while no server can be reached."""
 PUTS_AT_ONCE: Final = 50
 PUT_BYTES_AT_ONCE: Final = 256 << 10
 """The most puts of different callers, and their bytes, in one transaction."""
-CONFLICT_SECONDS: Final = 0.002
-"""The pause after a conflict. It grows with each attempt."""
 
 _ids = itertools.count(1)
 _log = logging.getLogger("quorate.backends")
-
-
-def unanswered(what: str, service: Service) -> str:
-    """Return the text of an error, with the reason if the service has one."""
-    return f"{what}: {service.trouble}" if service.trouble else what
-
-
-def weakly(method: Callable[..., Any]) -> Callable[..., None]:
-    """Return a function that calls a method while its object exists, without a reference to the object."""
-    reference = weakref.WeakMethod(method)
-
-    def call(*arguments: Any) -> None:
-        found = reference()
-        if found is not None:
-            found(*arguments)
-
-    return call
 
 
 def _end_soon(background: BackgroundLoop, session: Session) -> None:
@@ -92,36 +56,40 @@ def _is_plain_put(command: Command) -> bool:
 class Request(Reply[tuple[int, bytes]]):
     """A command in the queue of a session. The answer is (revision, encoded result)."""
 
-    def __init__(self, client_session: ServiceSession, command: bytes, timeout: float) -> None:
+    def __init__(self, link: Link, command: bytes, timeout: float) -> None:
         super().__init__(timeout)
         self.command = command
-        self._client_session = client_session
+        self._link = link
         self.turn = Slot(True)  # taken by the session that starts it or by the caller that gives up
 
     def expire(self) -> None:
         if self.turn.take():
-            what = "the request was not sent in time, so that nothing was done"
-            reachable = self._client_session.backend.reachable
-            self.fail(
-                NotHappened(what) if reachable else NoQuorum(unanswered(what, self._client_session.backend.service))
-            )
+            message = "the request was not sent in time, so that nothing was done"
+            self.fail(NotHappened(message) if self._link.is_reachable else NoQuorum(self._link.explained(message)))
         else:
             super().expire()
 
 
 @final
 class ServiceSession:
-    """See :class:`quorate.client.backend.Session`."""
+    """See :class:`quorate.client.backend.ClientSession`.
 
-    def __init__(self, backend: ServiceBackend, ttl: float, label: str, use: Use) -> None:
+    ``report`` is called with the ``id`` of this session and ``"lost"``, ``"suspended"`` or ``"connected"``.
+    """
+
+    def __init__(
+        self, link: Link, layout: Layout, ttl: float, label: str, use: Use, report: Callable[[int, str], None]
+    ) -> None:
         self.id: Final = next(_ids)
         self.state = "opening"
         self.loss: str | None = None
         self.opening: Final[Reply[tuple[int, bytes]]] = Reply()
         self.readable: Final[Reply[Session]] = Reply()
-        self.ready: Final[Reply[Session]] = Reply()  # once it can write
-        self.places: Final[dict[int, permits.Place]] = {}  # entries in permits, by acquisition
-        self.backend: Final = backend
+        self.executor: Executor | None = None  # set before `readable`
+        self._writable: Reply[Executor] = Reply()
+        self._link = link
+        self._layout = layout
+        self._report = report
         self._ttl = ttl
         self._label = label
         self._use = use
@@ -134,17 +102,20 @@ class ServiceSession:
         self._current: dict[Request, Command] = {}  # commands that are being run
         self._idle = Slot(True)  # taken while commands are run
         self._closing: Reply[None] | None = None
-        self._mark = KeyRow(b"")
-        self._number = 0
         # Ctrl-C may interrupt this thread, and other threads may share the session, so open it in the background.
-        backend.background.call(lambda: carry(self._open(), backend.at).then(self._opened))
+        link.background.call(lambda: carry(self._open(), link.at).then(self._opened))
 
     def activate(self) -> ServiceSession:
         """Prepare the session for writes, and return it."""
         if not self._is_active:
-            self.backend.background.call(lambda: self._activated.set(None))
+            self._link.background.call(lambda: self._activated.set(None))
             self._is_active = True
         return self
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the session accepts commands."""
+        return self.state in ("opening", "open")
 
     # The interface for recipes
 
@@ -168,34 +139,34 @@ class ServiceSession:
         return self.state == "open" and time.monotonic() < self.deadline and self._process == os.getpid()
 
     def submit(self, command: bytes, timeout: float) -> Request:
-        request = Request(self, command, timeout)
+        request = Request(self._link, command, timeout)
         if self._process != os.getpid():
             raise NodeFailed(
                 "this client belongs to the parent process; connect again in the child",
                 outcome=NotHappened("nothing was sent"),
             )
-        if self.state not in ("opening", "open"):
+        if not self.is_usable:
             raise SessionLost(
                 f"the session is over: {self.loss or self.state}", outcome=NotHappened("nothing was sent")
             )
         self._requests.append(request)
-        if self.state in ("opening", "open"):
+        if self.is_usable:
             self._start()
         else:  # it has ended in between
             self._refuse()
         return request
 
     def submit_many(self, commands: list[bytes], timeout: float) -> Reply[list[bytes | QuorateError]]:
-        return carry(self._gather([self.submit(command, timeout) for command in commands]), self.backend.at)
+        return carry(self._gather([self.submit(command, timeout) for command in commands]), self._link.at)
 
     def _gather(self, requests: list[Request]) -> Flow[list[bytes | QuorateError]]:
-        found: list[bytes | QuorateError] = []
+        results: list[bytes | QuorateError] = []
         for request in requests:
             try:
-                found.append((yield request)[1])
+                results.append((yield request)[1])
             except QuorateError as error:  # noqa: PERF203
-                found.append(error)
-        return found
+                results.append(error)
+        return results
 
     def close(self, timeout: float) -> Reply[None]:
         closing = self._closing = self._closing or Reply(timeout)
@@ -205,7 +176,7 @@ class ServiceSession:
             self._start()
         else:
             self.state = "closed"
-            for reply in (self.readable, self.ready, self.opening):
+            for reply in (self.readable, self._writable, self.opening):
                 reply.fail(SessionLost("the session is closed", outcome=NotHappened("nothing was sent")))
             (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
         return closing
@@ -214,7 +185,7 @@ class ServiceSession:
 
     def _open(self) -> Flow[None]:
         try:
-            session: Session = yield self.backend.service.open(
+            session: Session = yield self._link.service.open(
                 self._ttl, self._label, weakly(self._handle_event), self._use
             )
         except QuorateError as error:
@@ -224,25 +195,27 @@ class ServiceSession:
         self._session = session
         # End the session when this object is collected. The garbage collector may run anywhere, so end it in the
         # background.
-        background = self.backend.background
+        background = self._link.background
         weakref.finalize(self, lambda: _end_soon(background, session)).atexit = False
         self._ttl = session.ttl
-        self._mark = KeyRow(b"%s%016x" % (self.backend.sessions, session.id))
+        mark = None if self._use is Use.READING else self._layout.mark(session.id)
+        self.executor = executor = Executor(Transactions(session, mark, self._label), self._layout)
         if self.state != "opening":  # it was closed in between
+            executor.transactions.loss = self.loss
             session.close()
             return
-        self.backend.reachable = True
+        self._link.is_reachable = True
         self.readable.set(session)
         yield self._activated
         try:
-            yield from self.commit([], [], math.inf)  # create the mark, which every later transaction expects
+            yield from executor.transactions.commit([], [], math.inf)  # creates the mark
         except QuorateError as error:
             self.opening.fail(error)
             self.lose(str(error))
             return
         self.state = "open"
-        self.backend.reachable = True
-        self.ready.set(session)
+        self._link.is_reachable = True
+        self._writable.set(executor)
         self.opening.set((session.id, encode_result(Result(Status.OK, ResultFlag(0), 0, session.id))))
         self._watch_deadline()
         self._pump()
@@ -252,11 +225,11 @@ class ServiceSession:
             _log.error("a session could not be opened", exc_info=opened.error)
             self.lose(f"it could not be opened: {opened.error}")
 
-    def _handle_event(self, what: str) -> None:
-        if what == "lost":
+    def _handle_event(self, event: str) -> None:
+        if event == "lost":
             self.lose("the service has ended the session")
         else:
-            self.backend.client_session_says(self, what)
+            self._report(self.id, event)
 
     def _watch_deadline(self) -> None:
         if self.state != "open":
@@ -265,85 +238,86 @@ class ServiceSession:
         if time.monotonic() >= deadline:
             self.lose("the session was not renewed in time, or reached its limit")
         else:
-            self.backend.at(deadline, weakly(self._watch_deadline))
+            self._link.at(deadline, weakly(self._watch_deadline))
 
     def lose(self, why: str) -> None:
         """End the session for this client. A second call does nothing."""
         if self.state in ("lost", "closed"):
             return
         self.state, self.loss = "lost", why
-        session = self._session
-        if session is not None:
-            session.close()  # so that others need not wait until it expires
+        if self.executor is not None:
+            self.executor.transactions.loss = why
+        if self._session is not None:
+            self._session.close()  # so that others need not wait until it expires
         for request in self._current:
             request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been done")))
         self._refuse()
-        over = SessionLost(f"the session was lost: {why}", outcome=NotHappened("nothing was sent"))
-        self.readable.fail(over)
-        self.ready.fail(over)
-        self.opening.fail(over)
+        lost = SessionLost(f"the session was lost: {why}", outcome=NotHappened("nothing was sent"))
+        self.readable.fail(lost)
+        self._writable.fail(lost)
+        self.opening.fail(lost)
         if self._closing is not None:
             self._closing.set(None)
-        self.backend.client_session_says(self, "lost")
+        self._report(self.id, "lost")
 
     def _refuse(self) -> None:
         """Fail all queued requests."""
-        words = f"the session was lost: {self.loss or self.state}"
+        message = f"the session was lost: {self.loss or self.state}"
         with contextlib.suppress(IndexError):  # another thread may empty the queue too
             while True:
-                self._requests.popleft().fail(SessionLost(words, outcome=NotHappened("nothing was sent")))
+                self._requests.popleft().fail(SessionLost(message, outcome=NotHappened("nothing was sent")))
 
-    # Running commands, one after the other
+    # Running commands, one at a time
 
     def _start(self) -> None:
         """Run the queued commands in a thread that Ctrl-C does not interrupt."""
         session = self._session
         if session is not None:  # otherwise _open() starts them
-            soon: Callable[[Callable[[], None]], None] = self.backend.background.call
-            if self.backend.reachable:
+            soon: Callable[[Callable[[], None]], None] = self._link.background.call
+            if self._link.is_reachable:
                 soon = getattr(session, "soon", soon)
             soon(self._pump)
 
     def _pump(self) -> None:
         if (self._requests or self._closing is not None) and self._idle.take():
-            carry(self._work(), self.backend.at).then(self._finish_work)
+            carry(self._work(), self._link.at).then(self._finish_work)
 
     def _finish_work(self, worked: Reply[None]) -> None:
         current, self._current = self._current, {}
         if worked.error is not None:  # a bug in this package
-            _log.error("a command could not be carried out", exc_info=worked.error)
+            _log.error("a command failed unexpectedly", exc_info=worked.error)
             for request in current:
-                request.fail(Indeterminate(f"the command could not be carried out: {worked.error}"))
+                request.fail(Indeterminate(f"the command failed unexpectedly: {worked.error}"))
         self._idle.put(True)
-        if self.state in ("opening", "open"):
+        if self.is_usable:
             self._pump()  # a request may have arrived before `_idle` was free
 
     def _work(self) -> Flow[None]:
         try:
-            session: Session = yield self.ready
+            executor: Executor = yield self._writable
         except QuorateError:
             return  # lose() has failed the requests
-        while requests := self._next():
+        while requests := self._next_batch():
             self._current = requests
-            yield from self._carry_out(requests)
+            yield from self._run(executor, requests)
             self._current = {}
         if self._closing is not None and self.state == "open":
             self.state = "closing"
             self._refuse()
-            yield session.close()
+            yield executor.transactions.session.close()
             self.state = "closed"
             self._closing.set(None)
 
-    def _next(self) -> dict[Request, Command]:
+    def _next_batch(self) -> dict[Request, Command]:
         """Return the next request, and following plain puts of other keys that fit into the same transaction.
 
-        So many concurrent writers need only a few transactions.
+        This way, many concurrent writers need only a few transactions.
         """
-        found: dict[Request, Command] = {}
+        batch: dict[Request, Command] = {}
         keys: set[bytes] = set()
         size = 0
-        most = min(PUTS_AT_ONCE, self.backend.capabilities.transaction_operations)
-        while len(found) < most:
+        puts_max = min(PUTS_AT_ONCE, self._link.service.capabilities.transaction_operations)
+        while len(batch) < puts_max:
             try:
                 request = self._requests.popleft()
             except IndexError:
@@ -352,206 +326,37 @@ class ServiceSession:
             part = command.part
             is_put = _is_plain_put(command)
             size += len(request.command)
-            if found and (part is None or not is_put or part.key in keys or size > PUT_BYTES_AT_ONCE):
+            if batch and (part is None or not is_put or part.key in keys or size > PUT_BYTES_AT_ONCE):
                 self._requests.appendleft(request)
                 if self.state == "lost":
                     self._refuse()
                 break
             if request.turn.take():  # otherwise the caller has given up
-                found[request] = command
+                batch[request] = command
                 if part is None or not is_put:
                     break
                 keys.add(part.key)
-        return found
+        return batch
 
-    def _carry_out(self, requests: dict[Request, Command]) -> Flow[None]:
+    def _run(self, executor: Executor, requests: dict[Request, Command]) -> Flow[None]:
         try:
             request, command = next(iter(requests.items()))
-            if not _is_plain_put(command):
-                result = yield from self.execute(command, request.until)
+            if _is_plain_put(command):
+                result = yield from executor.put_all(requests.values(), max(request.until for request in requests))
             else:
-                parts = [command.part for command in requests.values() if command.part is not None]
-                writes = [Write(part.key, part.value, part.owned) for part in parts]
-                done = yield from self.commit([], writes, max(request.until for request in requests))
-                result = Result(Status.OK, ResultFlag(0), done.revision, 0)
+                result = yield from executor.execute(command, request.until)
         except SessionLost as lost:
             self.lose(str(lost))
         except QuorateError as error:
             if len(requests) == 1:
                 request.fail(error)
                 return
-            for each in requests.items():  # run them separately, so that only the refused one fails
-                yield from self._carry_out(dict([each]))
+            for request, command in requests.items():  # run them separately, so that only the refused one fails
+                yield from self._run(executor, {request: command})
         else:
             answer = (result.revision, encode_result(result))
             for request in requests:
                 request.set(answer)
 
-    def execute(self, command: Command, until: float) -> Flow[Result]:
-        """Run a command at once. In an active session only one may run at a time."""
-        if command.operation in permits.OPERATIONS:
-            return (yield from permits.execute(self, command, until))
-        if command.operation is Operation.DELETE_RANGE:
-            return (yield from delete_range(self, command, until))
-        needs = needs_of(command)
-        for attempt in itertools.count():
-            # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
-            found = yield from self.get(needs.keys, until, fresh=attempt > 0)
-            ranges: dict[Part, Found] = {}
-            for part in needs.ranges:
-                ranges[part] = yield from self.rows_of(part, until)
-            plan = decide(command, {row.key: row for row in found.rows}, ranges)
-            if command.fence is not None:
-                holder = yield from permits.holder_of(self, *command.fence, until)
-                if holder is None:
-                    return Result(Status.FENCED, ResultFlag(0), found.revision, 0)
-                plan.expected.append(holder)
-            if plan.writes or (attempt and len(plan.expected) > 1):
-                done = yield from self.commit(plan.expected, plan.writes, until)
-                if done.revision:
-                    return plan.result(done)
-                yield Pause(random.uniform(0, CONFLICT_SECONDS * min(attempt, 50)))
-            elif attempt or not needs.keys:
-                # There is nothing to write, and the only row is as new as the request.
-                return plan.result(Committed(found.revision))
-        raise AssertionError("the loop has no end")
-
-    def get(self, keys: Sequence[bytes], until: float, *, fresh: bool = False, stamped: bool = True) -> Flow[Found]:
-        """Read rows. A transaction can expect them if they are ``stamped``."""
-        if not keys:
-            return Found([], 0)
-        return (yield from self._read(lambda session: session.get(keys, fresh=fresh, stamped=stamped), until))
-
-    def range(self, start: bytes, end: bytes, until: float, *, limit: int = 0, fresh: bool = False) -> Flow[Found]:
-        """Read a range."""
-        return (yield from self._read(lambda session: session.range(start, end, limit=limit, fresh=fresh), until))
-
-    def rows_of(self, part: Part, until: float) -> Flow[Found]:
-        """Read the rows that an operation on a range returns or deletes."""
-
-        def read(start: bytes, end: bytes, limit: int) -> Flow[Found]:
-            if part.operation is Operation.DELETE_RANGE:
-                return self._read(lambda session: session.deletable(start, end, limit), until)
-            return self.range(start, end, until, limit=limit, fresh=True)
-
-        return self.backend.visible(read, part.key, part.end, part.limit)
-
-    def _read(self, ask: Callable[[Session], Reply[Found]], until: float) -> Flow[Found]:
-        while True:
-            try:
-                found: Found = yield ask(self._alive())
-            except REFUSED:
-                raise
-            except (NotHappened, Indeterminate) as error:
-                if time.monotonic() >= until:
-                    raise NoQuorum(f"the service could not be read in time: {error}") from error
-            else:
-                return found
-            yield Pause(PAUSE_SECONDS)
-
-    def _alive(self) -> Session:
-        if self._session is None or self.state == "lost":
-            raise SessionLost(f"the session was lost: {self.loss}", outcome=Indeterminate("it may have been done"))
-        return self._session
-
-    def commit(
-        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
-    ) -> Flow[Committed]:
-        """Commit a transaction exactly once. The result has ``revision`` 0 if an expected row has changed."""
-        if self._use is Use.READING:
-            return (yield from self._delete_without_mark(expected, writes))
-        done = yield from self._commit(expected, writes, until, look)
-        for write, row in zip(writes, done.rows, strict=False):
-            if row.session and not write.owned and write.value is not None:
-                # The key was set without a read, and still belongs to a session. Remove it from the session, unless the
-                # key has changed since then.
-                (now,) = (yield from self.get([write.key], math.inf)).rows
-                if now.mod_revision != row.mod_revision:
-                    continue
-                again = yield from self._commit([now], [Write(write.key, write.value, before=now)], math.inf)
-                if again.revision:
-                    rows = tuple(again.rows[0] if each is row else each for each in done.rows)
-                    done = Committed(again.revision, rows)
-        return done
-
-    def _commit(
-        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
-    ) -> Flow[Committed]:
-        while True:
-            mark = self._next_mark()
-            try:
-                done: Committed = yield self._alive().commit([self._mark, *expected], [*writes, mark], look)
-            except Indeterminate:
-                row = yield from self._settle(mark)
-                if row is not None:
-                    return (yield from self._recover(row, writes))
-                if time.monotonic() >= until:
-                    raise NoQuorum("the service has not received the request in time") from None
-            except NoSpace:
-                # etcd may apply the transaction that fills it, and report the error nevertheless.
-                (row,) = (yield from self.get([mark.key], math.inf, fresh=True)).rows
-                if row.value == mark.value:
-                    self._mark = row
-                    return (yield from self._recover(row, writes))
-                if not row.exists or any(write.value is not None for write in writes):
-                    raise
-                return (yield from self._delete_without_mark([row, *expected], writes))
-            except REFUSED:
-                raise
-            except NotHappened as error:
-                if time.monotonic() >= until:
-                    raise NoQuorum(f"the service could not be reached in time: {error}") from error
-            else:
-                if done.revision:
-                    self._mark = done.rows[-1]
-                    return Committed(done.revision, done.rows[:-1], done.seen)
-                if not expected:  # only the mark was expected, and only the end of the session deletes it
-                    raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
-                return done
-            yield Pause(PAUSE_SECONDS)
-
-    def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
-        """Return the result of a transaction that its mark has shown to be committed."""
-        keys = [write.key for write in writes if write.value is not None]
-        found = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
-        rows = {row.key: row for row in found.rows}
-        return Committed(mark.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
-
-    def _delete_without_mark(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
-        """Delete keys of a full service. The transaction is sent once, and a lost answer raises Indeterminate."""
-        done: Committed = yield self._alive().commit(expected, writes)
-        return done
-
-    def _next_mark(self) -> Write:
-        self._number += 1
-        value = b"%d %d %s" % (self._number, self._ttl * 1000, self._label.encode())
-        return Write(self._mark.key, value, owned=True, before=self._mark, unique=True)
-
-    def _settle(self, lost: Write) -> Flow[KeyRow | None]:
-        """Find out whether a transaction with a lost answer was committed. Return its mark, or None if it was not.
-
-        Reading the mark is not enough, because the transaction may still arrive. So this method changes the mark. If
-        that succeeds, the transaction can no longer be committed. If it fails, the transaction was committed before.
-        """
-        while True:
-            mark = self._next_mark()
-            try:
-                done: Committed = yield self._alive().commit([self._mark], [mark])
-            except REFUSED as error:
-                raise Indeterminate(
-                    f"the answer was lost, and the service does not tell what it was: {error}"
-                ) from error
-            except (Indeterminate, NotHappened):
-                yield Pause(PAUSE_SECONDS)
-                continue
-            if done.revision:
-                self._mark = done.rows[-1]
-                return None
-            (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
-            if not row.exists:
-                raise SessionLost("the service has ended the session", outcome=Indeterminate("it may have been done"))
-            self._mark = row
-            return row if row.value == lost.value else None
-
     def __repr__(self) -> str:
-        return f"<session {self.session:#x} of {self.backend!r}, {self.state}>"
+        return f"<session {self.session:#x} of {self._link.shown}, {self.state}>"

@@ -133,64 +133,64 @@ def decode(data: bytes) -> Command:
     >>> decode(commands.put("key", b"value")).part
     Part(operation=<Operation.PUT: 1>, key=b'key', end=b'', value=b'value', by=0, limit=0, owned=False)
     """
-    it = _Reader(data)
-    _, code, flags, *_ = it.numbers(_HEAD)
+    reader = _Reader(data)
+    _, code, flags, *_ = reader.numbers(_HEAD)
     operation = Operation(code)
     fence = None
     if flags & FENCED:
-        token = it.number(8)
-        fence = (it.bytes(), token)
+        token = reader.number(8)
+        fence = (reader.bytes(), token)
     if operation < Operation.COMPARE_AND_SET or operation is Operation.INCREMENT:
-        return Command(operation, fence, _part(it, operation, bool(flags & OWNED)))
+        return Command(operation, fence, _part(reader, operation, bool(flags & OWNED)))
     if operation is Operation.TRANSACTION:
-        return _transaction(it, fence)
+        return _transaction(reader, fence)
     if operation is Operation.ACQUIRE:
-        now_ms, acquisition, capacity, units, kind = it.numbers(_ACQUIRE)
+        now_ms, acquisition, capacity, units, kind = reader.numbers(_ACQUIRE)
         return Command(
-            operation, name=it.bytes(), acquisition=acquisition, kind=kind, capacity=capacity, units=units,
-            waits=not flags & TRY, value=it.bytes(4), now_ms=now_ms,
+            operation, name=reader.bytes(), acquisition=acquisition, kind=kind, capacity=capacity, units=units,
+            waits=not flags & TRY, value=reader.bytes(4), now_ms=now_ms,
         )  # fmt: skip
     if operation in (Operation.RELEASE, Operation.CANCEL):
-        return Command(operation, acquisition=it.number(8))
+        return Command(operation, acquisition=reader.number(8))
     if operation is Operation.HOLDER_VALUE:
-        return Command(operation, acquisition=it.number(8), value=it.bytes(4))
+        return Command(operation, acquisition=reader.number(8), value=reader.bytes(4))
     if operation is Operation.FORCE_RELEASE:
-        now_ms, token = it.number(8), it.number(8)
-        return Command(operation, now_ms=now_ms, token=token, name=it.bytes(), reason=it.bytes())
+        now_ms, token = reader.number(8), reader.number(8)
+        return Command(operation, now_ms=now_ms, token=token, name=reader.bytes(), reason=reader.bytes())
     if operation is Operation.COMPARE_AND_SET:
-        revision = it.number(8)
-        part = Part(Operation.PUT, it.bytes(), value=it.bytes(4), owned=bool(flags & OWNED))
+        revision = reader.number(8)
+        part = Part(Operation.PUT, reader.bytes(), value=reader.bytes(4), owned=bool(flags & OWNED))
         return Command(operation, fence, part, revision)
     return Command(operation)
 
 
-def _transaction(it: _Reader, fence: tuple[bytes, int] | None) -> Command:
-    compares, then, otherwise = it.number(2), it.number(2), it.number(2)
+def _transaction(reader: _Reader, fence: tuple[bytes, int] | None) -> Command:
+    compares, then, otherwise = reader.number(2), reader.number(2), reader.number(2)
     return Command(
         Operation.TRANSACTION,
         fence,
-        compares=tuple(_compare(it) for _ in range(compares)),
-        then=tuple(_part(it, Operation(it.number(1)), bool(it.number(1))) for _ in range(then)),
-        otherwise=tuple(_part(it, Operation(it.number(1)), bool(it.number(1))) for _ in range(otherwise)),
+        compares=tuple(_compare(reader) for _ in range(compares)),
+        then=tuple(_part(reader, Operation(reader.number(1)), bool(reader.number(1))) for _ in range(then)),
+        otherwise=tuple(_part(reader, Operation(reader.number(1)), bool(reader.number(1))) for _ in range(otherwise)),
     )
 
 
-def _compare(it: _Reader) -> Compare:
-    target, relation = _TARGETS[it.number(1)], _RELATIONS[it.number(1)]
-    return Compare(it.bytes(), target, relation, it.bytes(4) if target == "value" else it.number(8))
+def _compare(reader: _Reader) -> Compare:
+    target, relation = _TARGETS[reader.number(1)], _RELATIONS[reader.number(1)]
+    return Compare(reader.bytes(), target, relation, reader.bytes(4) if target == "value" else reader.number(8))
 
 
-def _part(it: _Reader, operation: Operation, owned: bool) -> Part:
+def _part(reader: _Reader, operation: Operation, owned: bool) -> Part:
     if operation is Operation.PUT:
-        return Part(operation, it.bytes(), value=it.bytes(4), owned=owned)
+        return Part(operation, reader.bytes(), value=reader.bytes(4), owned=owned)
     if operation is Operation.INCREMENT:
-        by = it.number(8)
+        by = reader.number(8)
         by -= (by >= 1 << 63) << 64  # it is signed
-        return Part(operation, it.bytes(), by=by, owned=owned)
+        return Part(operation, reader.bytes(), by=by, owned=owned)
     if operation in (Operation.RANGE, Operation.DELETE_RANGE):
-        limit = it.number(4)
-        return Part(operation, it.bytes(), it.bytes(), limit=limit)
-    return Part(operation, it.bytes())
+        limit = reader.number(4)
+        return Part(operation, reader.bytes(), reader.bytes(), limit=limit)
+    return Part(operation, reader.bytes())
 
 
 # Results

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, final
 
-from quorate.backends.permits import entries_of, events_between
+from quorate.backends.entries import entries_of, events_between
 from quorate.backends.reply import Reply
 from quorate.backends.service import KeyRow
 from quorate.client.backend import Events
@@ -85,8 +85,8 @@ class Mirror:
     ) -> None:
         self._every_change = every_change
         self._error: QuorateError | None = None  # why the watch has ended
-        self.asked = time.monotonic()
-        self.over = False
+        self.asked_at = time.monotonic()
+        self.has_ended = False
         self._key = start if end == start + b"\0" else None
         self._make_events = make_events
         self._hidden = hidden  # the prefix of hidden keys
@@ -103,18 +103,18 @@ class Mirror:
         """Return the events after a revision, as soon as there are any."""
         reply = _EventsRequest(self, after, timeout)
         with self._turn.taken():
-            self.asked = time.monotonic()
-            found = self._events_after(after)
-            if found is not None:
-                reply.set(found)
+            self.asked_at = time.monotonic()
+            events = self._events_after(after)
+            if events is not None:
+                reply.set(events)
             elif self._error is not None:
                 reply.fail(self._error)
             else:
-                self._waiting = [each for each in self._waiting if not each[1].done]
+                self._waiting = [(since, other) for since, other in self._waiting if not other.done]
                 self._waiting.append((after, reply))
         return reply
 
-    def nothing(self, after: int) -> Events:
+    def no_events(self, after: int) -> Events:
         """Return the answer for a request without events before its timeout."""
         revision = self._revision  # read it first: events may arrive while the request expires
         is_behind = after < self._since or (self._events and self._events[-1].revision > after)
@@ -125,8 +125,8 @@ class Mirror:
             return None
         if after < self._since:
             return Events([], self._revision, True, self._since)
-        found = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
-        return Events(found, self._revision, False, 0) if found else None
+        events = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
+        return Events(events, self._revision, False, 0) if events else None
 
     # The feed of the service
 
@@ -175,7 +175,7 @@ class Mirror:
 
     def ended(self, refusal: QuorateError | None = None) -> None:
         error = self._error = refusal or ConnectionLost("the watch was interrupted; ask again")
-        self.over = True
+        self.has_ended = True
         self.ready.set(None)
         with self._turn.taken():
             waiting, self._waiting = self._waiting, []
@@ -190,9 +190,9 @@ class Mirror:
     def _answer(self) -> None:
         waiting, self._waiting = self._waiting, []
         for after, reply in waiting:
-            found = self._events_after(after)
-            if found is not None:
-                reply.set(found)
+            events = self._events_after(after)
+            if events is not None:
+                reply.set(events)
             elif not reply.done:
                 self._waiting.append((after, reply))
 
@@ -206,7 +206,7 @@ class _EventsRequest(Reply[Events]):
         self._asked_after = after
 
     def expire(self) -> None:
-        self.set(self._mirror.nothing(self._asked_after))
+        self.set(self._mirror.no_events(self._asked_after))
 
 
 @final

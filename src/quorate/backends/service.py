@@ -1,7 +1,7 @@
 """The interface that ZooKeeper, Consul and etcd implement.
 
-A service is a sorted map of rows with revisions. A :class:`Session` has five operations: read keys, read a range,
-commit a guarded transaction, watch a range, and end. The rest of this package needs nothing else.
+A service is a sorted map of rows with revisions. A :class:`Session` reads keys and ranges, commits guarded
+transactions, watches ranges, and ends. The rest of this package needs nothing else.
 
 Rules for all methods:
 
@@ -27,26 +27,18 @@ from quorate.client.capabilities import Capabilities
 from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected
 
 __all__ = [
-    "DELETE_ROWS",
-    "OWN",
-    "REFUSED",
-    "Committed",
-    "Feed",
-    "Found",
-    "KeyReserved",
-    "KeyRow",
-    "MarkingSession",
-    "NoSpace",
-    "Service",
-    "Session",
-    "Use",
-    "Write",
+    "DELETE_ROWS", "LAST_SECONDS", "REFUSED", "RESERVED_SECONDS", "RETRY_SECONDS", "Committed", "Feed", "Found",
+    "KeyReserved", "KeyRow", "MarkingSession", "NoSpace", "Service", "Session", "Use", "Write",
 ]  # fmt: skip
 
-OWN: Final = b".quorate/backend/"
-"""The prefix of this package's keys in a namespace. They are hidden from clients."""
 DELETE_ROWS: Final = 10_000
 """The most keys of a range that one command deletes, as in a Quorate cluster."""
+RETRY_SECONDS: Final = 0.02
+"""The pause before a failed request is repeated."""
+LAST_SECONDS: Final = 0.05
+"""A request is repeated only if at least this much time is left."""
+RESERVED_SECONDS: Final = 0.25
+"""The pause between attempts to take over a key or permit of a lost session. No event reports when it is free."""
 
 
 class NoSpace(Rejected):
@@ -228,8 +220,6 @@ class MarkingSession(Protocol):
 class Service(Protocol):
     """One of the services, with its addresses and credentials."""
 
-    least_ttl: float
-    """The shortest time to live that the servers accept, or 0 until they have refused a shorter one."""
     reads_in_session: bool
     """Reads need a session of the service, and use the shared one instead of one for ``Use.READING``."""
     page_rows: int
@@ -238,6 +228,10 @@ class Service(Protocol):
     @property
     def capabilities(self) -> Capabilities:
         """What the service can do."""
+
+    @property
+    def min_ttl(self) -> float:
+        """The shortest time to live that the servers accept, or 0 until they have refused a shorter one."""
 
     @property
     def trouble(self) -> str:

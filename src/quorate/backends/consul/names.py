@@ -17,7 +17,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes
 
-from quorate.backends.service import OWN, KeyRow
+from quorate.backends.layout import OWN
+from quorate.backends.service import KeyRow
 from quorate.client.keys import prefix_end
 
 __all__ = ["id_of", "key_of", "name_of", "names_of", "path_of", "request_of", "row_of", "rows_of"]
@@ -35,7 +36,7 @@ def name_of(key: bytes) -> str:
     ('config/rate', 'café', '100%25/%FF')
     """
     text = key.replace(b"%", b"%25").decode("utf-8", "surrogateescape")
-    return re.sub("[\\udc80-\\udcff]", lambda found: f"%{ord(found[0]) - 0xDC00:02X}", text)
+    return re.sub("[\\udc80-\\udcff]", lambda match: f"%{ord(match[0]) - 0xDC00:02X}", text)
 
 
 def key_of(name: str) -> bytes:
@@ -96,9 +97,9 @@ def id_of(session: str) -> int:
     return int(session.replace("-", "")[:16], 16) >> 1 or 1
 
 
-def row_of(key: bytes, value: bytes, found: dict[str, Any]) -> KeyRow:
+def row_of(key: bytes, value: bytes, item: dict[str, Any]) -> KeyRow:
     """Convert a row of Consul. Its stamp is the name of its session. Consul has no versions."""
-    created, changed, session = found["CreateIndex"], found["ModifyIndex"], found.get("Session")
+    created, changed, session = item["CreateIndex"], item["ModifyIndex"], item.get("Session")
     return KeyRow(
         key, value, created, changed, 1 if created == changed else 2, id_of(session) if session else 0, session
     )

@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, final
 
 from quorate.backends.consul.names import path_of, request_of, rows_of
-from quorate.backends.consul.wire import Connection
+from quorate.backends.consul.wire import Agents, Connection
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
-
-if TYPE_CHECKING:
-    from quorate.backends.consul.service import Consul
 
 __all__ = ["ConsulWatch"]
 
@@ -30,14 +27,14 @@ PAUSE_SECONDS: Final = 0.1
 class ConsulWatch:
     """Repeats blocking queries for a range. Consul answers when something has changed."""
 
-    def __init__(self, service: Consul, siblings: set[ConsulWatch], start: bytes, end: bytes, feed: Feed) -> None:
-        self._service = service
+    def __init__(self, agents: Agents, siblings: set[ConsulWatch], start: bytes, end: bytes, feed: Feed) -> None:
+        self._agents = agents
         self._siblings = siblings  # the watches of its session
         self._start = start
         self._end = end
         self._feed = feed
         self._alive = Slot(True)  # taken by the call that ends it
-        self._connection = Connection(service.agents, leaves=False)
+        self._connection = Connection(agents, leaves=False)
         siblings.add(self)
 
     def begin(self) -> None:
@@ -47,7 +44,7 @@ class ConsulWatch:
         name, query = request_of(self._start, self._end)
         index = 0
         while self._alive:
-            is_strict = self._service.is_strict
+            is_strict = self._agents.is_strict
             path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
             try:
                 answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
@@ -55,7 +52,7 @@ class ConsulWatch:
                 time.sleep(PAUSE_SECONDS)
                 continue
             except QuorateError as error:
-                if is_strict or not self._service.learn_strictness(error):
+                if is_strict or not self._agents.learn_strictness(error):
                     self.end(error)
                 continue
             if self._alive and answer.revision != index:

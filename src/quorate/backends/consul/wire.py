@@ -50,22 +50,22 @@ class Answer(NamedTuple):
     body: Any
 
 
-def _error_of(status: int, words: str) -> QuorateError:
+def _error_of(status: int, details: str) -> QuorateError:
     """Return the exception for a failed request."""
-    said = f"Consul says: {words or status}"
-    if status == 403 or "Permission denied" in words or "ACL not found" in words:
-        return AccessDenied(f"{said}; check the token of the URL, and its policies")
-    if "No cluster leader" in words:
-        return NoQuorum(said)
+    quoted = f"Consul says: {details or status}"
+    if status == 403 or "Permission denied" in details or "ACL not found" in details:
+        return AccessDenied(f"{quoted}; check the token of the URL, and its policies")
+    if "No cluster leader" in details:
+        return NoQuorum(quoted)
     if status == 429:
-        return Overloaded(f"{said}; its limit is http_max_conns_per_client")
-    if "Invalid Session TTL" in words:
-        return LimitExceeded(f"{said}; choose a longer lease, or a smaller session_ttl_min of the servers")
+        return Overloaded(f"{quoted}; its limit is http_max_conns_per_client")
+    if "Invalid Session TTL" in details:
+        return LimitExceeded(f"{quoted}; choose a longer lease, or a smaller session_ttl_min of the servers")
     if status == 413:
-        return LimitExceeded(f"Consul takes fewer bytes in one transaction; it says: {words}")
-    if status < 500 or "invalid key name" in words:
-        return Rejected(said)
-    return ConnectionLost(f"the request may have been done; {said}")
+        return LimitExceeded(f"Consul takes fewer bytes in one transaction; it says: {details}")
+    if status < 500 or "invalid key name" in details:
+        return Rejected(quoted)
+    return ConnectionLost(f"the request may have been done; {quoted}")
 
 
 @final
@@ -76,27 +76,27 @@ class Connection:
         self._agents = agents
         self._leaves = leaves  # whether a missing answer makes the client change to another agent
         self._host = -1
-        self._line: http.client.HTTPConnection | None = None
+        self._http: http.client.HTTPConnection | None = None
         self._interrupted = False
 
     def ask(self, method: str, path: str, body: Any = None, timeout: float | None = None) -> Answer:
         """Send a request and wait for its answer. Raise a QuorateError if it fails."""
         agents = self._agents
-        line = self._connected()
+        connection = self._connected()
         data = None if body is None else json.dumps(body).encode()
         host = self._host
         try:
             if self._interrupted:
                 raise ConnectionError("the request was interrupted")
-            if line.sock is not None:
-                line.sock.settimeout(agents.timeout if timeout is None else timeout)
-            line.request(method, path, data, agents.headers)
-            response = line.getresponse()
+            if connection.sock is not None:
+                connection.sock.settimeout(agents.timeout if timeout is None else timeout)
+            connection.request(method, path, data, agents.headers)
+            response = connection.getresponse()
             read = response.read()
         except (OSError, http.client.HTTPException) as error:
             self._interrupted = False
             self.close()
-            lost = ConnectionLost(f"no answer came from Consul at {agents.name(host)}: {error!r}")
+            lost = ConnectionLost(f"Consul at {agents.name(host)} did not answer: {error!r}")
             if self._leaves:
                 agents.leave(host, str(lost))
             raise lost from error
@@ -115,37 +115,41 @@ class Connection:
     def _connected(self) -> http.client.HTTPConnection:
         """Return a connection that seems to be open."""
         agents = self._agents
-        line = self._line
-        if line is not None and (self._host != agents.current or line.sock is None or _is_readable(line.sock)):
+        connection = self._http
+        if connection is not None and (
+            self._host != agents.current or connection.sock is None or _is_readable(connection.sock)
+        ):
             self.close()  # another agent is used now, or the agent closed the connection
-            line = None
+            connection = None
         trouble = ""
-        for _ in agents.url_hosts:
-            if line is not None:
-                return line
+        for _ in agents.hosts:
+            if connection is not None:
+                return connection
             self._host = agents.current
-            host, port = agents.url_hosts[self._host]
-            line = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
-            line.auto_open = 0  # it would connect again without TLS
+            host, port = agents.hosts[self._host]
+            connection = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
+            connection.auto_open = 0  # it would connect again without TLS
             try:
-                line.connect()
+                connection.connect()
                 if agents.context is not None:
-                    line.sock = agents.context.wrap_socket(line.sock, server_hostname=agents.server_name or host)
+                    connection.sock = agents.context.wrap_socket(
+                        connection.sock, server_hostname=agents.server_name or host
+                    )
             except OSError as error:
-                line = None
+                connection = None
                 trouble = f"{agents.name(self._host)}: {error}"
                 agents.leave(self._host, trouble)
             else:
-                self._line = line
-        if line is None:
+                self._http = connection
+        if connection is None:
             raise NoQuorum(f"no agent of Consul can be reached: {trouble}")
-        return line
+        return connection
 
     def interrupt(self) -> None:
         """Make the current request fail at once, or the next one if there is none. Any thread may call it."""
-        self._interrupted = True  # set it before reading `_line`; `ask` does it in the opposite order
-        line = self._line
-        sock = None if line is None else line.sock
+        self._interrupted = True  # set it before reading `_http`; `ask` does it in the opposite order
+        connection = self._http
+        sock = None if connection is None else connection.sock
         if sock is not None:
             try:
                 sock.shutdown(socket.SHUT_RDWR)
@@ -153,9 +157,9 @@ class Connection:
                 pass
 
     def close(self) -> None:
-        if self._line is not None:
-            self._line.close()
-            self._line = None
+        if self._http is not None:
+            self._http.close()
+            self._http = None
 
 
 def _is_readable(sock: socket.socket) -> bool:
@@ -194,16 +198,17 @@ class Agents:
     ) -> None:
         if token and not (token.isascii() and token.isprintable()):  # the error of http.client would quote it
             raise ConfigError(
-                "the token for Consul has a line break or another invalid character; give only its SecretID"
+                "the token for Consul has a connection break or another invalid character; give only its SecretID"
             )
         self.server_name: Final = server_name  # the name in the agents' certificates, if it is not their host name
-        self.url_hosts: Final = hosts
+        self.hosts: Final = hosts
         self.context: Final = context
         self.headers: Final = {"Content-Type": "application/json"} | ({"X-Consul-Token": token} if token else {})
         self.current = 0
         self.failures = 0  # since the last answer
         self.trouble = ""  # the last error, until an agent answers
         self.on_recovery: Final = on_recovery
+        self.is_strict = False  # whether an agent has refused the characters of a path
         self.timeout = 10.0
         """Seconds to wait for an agent before the next one is tried."""
         self._on_failure = on_failure
@@ -214,14 +219,20 @@ class Agents:
         self._waiting: Slot[bool] = Slot()  # a value for each thread that waits for work
 
     def name(self, host: int) -> str:
-        address, port = self.url_hosts[host]
+        address, port = self.hosts[host]
         return f"{address}:{port}"
+
+    def learn_strictness(self, error: QuorateError) -> bool:
+        """Return whether an error refuses the characters of a path, and avoid them from now on."""
+        is_refused = "invalid key name" in str(error)
+        self.is_strict |= is_refused
+        return is_refused
 
     def leave(self, host: int, why: str) -> None:
         """Change to the next agent after a failure, unless another thread has already done so."""
         self.trouble = why
         if host == self.current:
-            self.current = (host + 1) % len(self.url_hosts)
+            self.current = (host + 1) % len(self.hosts)
             self.failures += 1
             self._on_failure()
 

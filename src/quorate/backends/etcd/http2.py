@@ -47,10 +47,10 @@ class Status(Exception):
     ``unsent``: it is certain that the server has not seen the call.
     """
 
-    def __init__(self, code: int, words: str, *, unsent: bool = False) -> None:
-        super().__init__(words)
+    def __init__(self, code: int, details: str, *, unsent: bool = False) -> None:
+        super().__init__(details)
         self.code = code
-        self.words = words
+        self.details = details
         self.unsent = unsent
 
 
@@ -297,7 +297,7 @@ class Connection:
             if not data:
                 raise ConnectionResetError("the server has closed it")
             if not self._in and data.startswith(b"HTTP/1"):
-                raise ConnectionResetError("the server speaks HTTP/1.1, and no gRPC")
+                raise ConnectionResetError("the server speaks HTTP/1.1, not gRPC")
             self._in += data
             for received in http2.frames_in(self._in):
                 self._handle(*received)
@@ -407,7 +407,7 @@ class Connection:
         elif kind == http2.GOAWAY:
             last = int.from_bytes(payload[:4], "big")
             self._calls_max = 0  # so that no waiting call starts
-            for unseen in [each for each in self._calls if each > last]:
+            for unseen in [stream for stream in self._calls if stream > last]:
                 self._end(unseen, Status(UNAVAILABLE, "the server is going away", unsent=True))
             raise ConnectionResetError("the server is going away")
 
@@ -442,10 +442,10 @@ class Connection:
         """End a call if the headers have its status."""
         code = headers.get(b"grpc-status")
         if code is not None:
-            words = unquote(headers.get(b"grpc-message", b"").decode("ascii", "replace"))
-            self._end(number, Status(int(code), words) if int(code) else None)
+            details = unquote(headers.get(b"grpc-message", b"").decode("ascii", "replace"))
+            self._end(number, Status(int(code), details) if int(code) else None)
         elif headers.get(b":status", b"200") != b"200":
-            self._end(number, Status(UNAVAILABLE, f"this is no gRPC server: HTTP {headers[b':status'].decode()}"))
+            self._end(number, Status(UNAVAILABLE, f"this is not a gRPC server: HTTP {headers[b':status'].decode()}"))
 
     def _end(self, number: int, status: Status | None) -> None:
         self._blocked.pop(number, None)

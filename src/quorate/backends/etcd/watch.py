@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import itertools
 import time
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
+from quorate.backends.etcd.channel import Channel
 from quorate.backends.etcd.wire import DELETED, Connection, message, range_request, row_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import Feed, KeyRow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected
 
-if TYPE_CHECKING:
-    from quorate.backends.etcd.service import Etcd
-
-__all__ = ["EtcdWatch", "WatchStream"]
+__all__ = ["EtcdWatch", "WatchSet", "WatchStream"]
 
 CREATE_SECONDS: Final = 5.0
 """The time to wait for the confirmation of a watch before the client connects again."""
@@ -23,34 +21,28 @@ CREATE_SECONDS: Final = 5.0
 
 @final
 class EtcdWatch:
-    """Reads a range once, and then receives every change, even after the client has connected again.
+    """Reads a range once, and then receives every change, even after the client has connected again."""
 
-    ``siblings`` are the watches of its session. It is one of them until it ends.
-    """
-
-    def __init__(
-        self, service: Etcd, siblings: set[EtcdWatch], start: bytes, end: bytes, after: int, feed: Feed
-    ) -> None:
+    def __init__(self, channel: Channel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed) -> None:
         self.alive: Final = Slot(True)  # taken by the call that ends it
-        self._service = service
-        self._siblings = siblings
+        self._channel = channel
+        self._watches = watches
         self._start = start
         self._end = end
         self._after = after  # the last revision that the feed has, or the first that it wants
         self._feed = feed
-        self._informed = False  # whether the feed has a state
+        self._has_state = False  # whether the feed has a state
         self._asking = Slot(True)  # taken while the state is read
-        siblings.add(self)
 
     def begin(self) -> None:
         """Start or continue the watch on the current connection. The keeper calls it again after it has connected."""
         if not self.alive:
             return
-        if self._informed:
-            if (stream := self._service.watch_stream) is not None:
+        if self._has_state:
+            if (stream := self._watches.stream) is not None:
                 stream.add(self)
         elif self._asking.take():
-            self._service.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
+            self._channel.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
 
     def request(self) -> Any:
         """Return the request for all further changes. Progress reports keep an idle watch ahead of compactions."""
@@ -64,7 +56,7 @@ class EtcdWatch:
 
     def _read(self, answered: Reply[Any]) -> None:
         error = answered.error
-        self._informed = error is None
+        self._has_state = error is None
         if self.alive and error is None:
             answer = answered.wait()
             self._after = self._after or answer.header.revision
@@ -74,7 +66,7 @@ class EtcdWatch:
         elif isinstance(error, QuorateError) and not isinstance(error, (NoQuorum, Indeterminate)):
             self.end(error)
         self._asking.put(True)
-        if self._service.is_connected:
+        if self._channel.is_connected:
             self.begin()
 
     def handle_events(self, response: Any) -> None:
@@ -97,7 +89,7 @@ class EtcdWatch:
     def handle_cancellation(self, response: Any) -> None:
         """Handle the end of the watch in the server."""
         if response.compact_revision:
-            self._informed, self._after = False, 0  # the second state tells the feed that changes are missing
+            self._has_state, self._after = False, 0  # the second state tells the feed that changes are missing
             self.begin()
         elif "permission denied" in response.cancel_reason:
             self.end(AccessDenied("etcd refuses the watch: permission denied; check the user's roles"))
@@ -107,8 +99,8 @@ class EtcdWatch:
     def stop(self) -> None:
         """End the watch on request of its caller."""
         if self.alive.take():
-            self._siblings.discard(self)
-            if (stream := self._service.watch_stream) is not None:
+            self._watches.discard(self)
+            if (stream := self._watches.stream) is not None:
                 stream.remove(self)
 
     def end(self, refusal: QuorateError | None = None) -> None:
@@ -116,6 +108,32 @@ class EtcdWatch:
         if self.alive:
             self.stop()
             self._feed.ended(refusal)
+
+
+@final
+class WatchSet:
+    """The watches of a client, each with the owner whose end also ends it."""
+
+    def __init__(self) -> None:
+        self.stream: WatchStream | None = None  # of the current connection
+        self._owners: dict[EtcdWatch, object] = {}
+
+    def add(self, watch: EtcdWatch, owner: object) -> None:
+        self._owners[watch] = owner
+
+    def discard(self, watch: EtcdWatch) -> None:
+        self._owners.pop(watch, None)
+
+    def end_all(self, owner: object) -> None:
+        """End the watches of an owner."""
+        for watch, candidate in self._owners.copy().items():
+            if candidate is owner:
+                watch.end()
+
+    def resume(self) -> None:
+        """Continue all watches on a new connection."""
+        for watch in list(self._owners):
+            watch.begin()
 
 
 @final

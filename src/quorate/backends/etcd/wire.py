@@ -79,8 +79,8 @@ def _make_messages() -> dict[str, Any]:
     lines = [line.split() for line in MESSAGES.strip().splitlines()]
     for name, *fields in lines:
         described = file.message_type.add(name=name)
-        for each in fields:
-            field, _, rest = each.partition("=")
+        for definition in fields:
+            field, _, rest = definition.partition("=")
             number, _, kind = rest.partition(":")
             added = described.field.add(name=field, number=int(number))
             added.label = kinds.LABEL_REPEATED if kind.endswith("*") else kinds.LABEL_OPTIONAL
@@ -89,7 +89,7 @@ def _make_messages() -> dict[str, Any]:
             else:
                 added.type = getattr(kinds, f"TYPE_{kind.upper()}")
     # The expected revision of a Compare may be 0. Fields of a `oneof` are sent even then.
-    compare = next(each for each in file.message_type if each.name == "Compare")
+    compare = next(described for described in file.message_type if described.name == "Compare")
     compare.oneof_decl.add(name="target_union")
     for field in compare.field:
         if field.name.endswith("_revision"):
@@ -138,28 +138,28 @@ REFUSALS: Final = (3, 9, 11, 12)  # INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_O
 
 
 def _error_of(status: Status) -> QuorateError:
-    """Return the exception for a failed request. A proxy passes on the words of etcd, but not always its code."""
-    words = status.words.removeprefix("etcdserver: ")
-    said = f"etcd says: {words}"
+    """Return the exception for a failed request. A proxy passes on the message of etcd, but not always its code."""
+    details = status.details.removeprefix("etcdserver: ")
+    quoted = f"etcd says: {details}"
     if status.unsent:
-        return NoQuorum(words)
-    if any(each in words for each in UNSENT):
-        return NoQuorum(said)
-    if "too many requests" in words:
-        return Overloaded(said)
-    if status.code == UNAUTHENTICATED or "auth store is old" in words or "invalid auth token" in words:
-        return NoQuorum(f"{said}; the client logs in again")
-    if status.code == PERMISSION_DENIED or any(each in words for each in DENIED):
-        return AccessDenied(f"{said}; check the user and password of the URL, and the user's roles")
-    if "lease not found" in words:
+        return NoQuorum(details)
+    if any(part in details for part in UNSENT):
+        return NoQuorum(quoted)
+    if "too many requests" in details:
+        return Overloaded(quoted)
+    if status.code == UNAUTHENTICATED or "auth store is old" in details or "invalid auth token" in details:
+        return NoQuorum(f"{quoted}; the client logs in again")
+    if status.code == PERMISSION_DENIED or any(part in details for part in DENIED):
+        return AccessDenied(f"{quoted}; check the user and password of the URL, and the user's roles")
+    if "lease not found" in details:
         return SessionLost("etcd has ended the session")
-    if "too large" in words or "too many operations" in words or "larger than max" in words:
-        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {words}; write less, or raise its limit")
-    if "database space exceeded" in words:
-        return NoSpace(f"{said}; compact and defragment it, and disarm its alarm")
-    if status.code in REFUSALS or "mvcc: required revision" in words:
-        return Rejected(said)
-    return ConnectionLost(f"no answer of etcd came: {words}")
+    if "too large" in details or "too many operations" in details or "larger than max" in details:
+        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {details}; write less, or raise its limit")
+    if "database space exceeded" in details:
+        return NoSpace(f"{quoted}; compact and defragment it, and disarm its alarm")
+    if status.code in REFUSALS or "mvcc: required revision" in details:
+        return Rejected(quoted)
+    return ConnectionLost(f"etcd did not answer: {details}")
 
 
 # Connections
@@ -210,7 +210,7 @@ class Connection:
         """
         reply: Reply[int] = Reply()
 
-        def take(data: bytes) -> None:
+        def handle_message(data: bytes) -> None:
             if reply.set(message["LeaseKeepAliveResponse"].FromString(data).TTL):
                 call.finish()  # not with the request, or the proxy would not answer
 
@@ -219,7 +219,7 @@ class Connection:
             if reply.fail(error):
                 self.fail(str(error))
 
-        call = self._line.call(b"/etcdserverpb.Lease/LeaseKeepAlive", take, end)
+        call = self._line.call(b"/etcdserverpb.Lease/LeaseKeepAlive", handle_message, end)
         call.send(message["LeaseKeepAliveRequest"](ID=lease).SerializeToString())
         return reply
 

@@ -1,4 +1,4 @@
-"""Reads ranges of keys from ZooKeeper, which needs a request for each node.
+"""Reads keys and ranges from ZooKeeper, which needs a request for each node.
 
 A node of another program can have the name of a key, such as "YWI=" in Base64. The deletion of a range must spare it,
 so it checks the origin of each node:
@@ -12,20 +12,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
+from quorate.backends.zookeeper.connection import Connection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
+from quorate.backends.zookeeper.namespace import Namespace
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied
 
-if TYPE_CHECKING:
-    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
-
-__all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan"]
+__all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "read_keys"]
 
 WINDOW: Final = 128
 """The most requests that a range or watch sends at once. The renewals of the session wait behind them."""
@@ -38,13 +37,47 @@ TALLY: Final = ".t1"
 _log = logging.getLogger("quorate.backends")
 
 
+def _is_behind(connection: Connection, namespace: Namespace) -> bool:
+    """Return whether another session of the client has written something that this one's server may not have."""
+    return bool(connection.client.last_zxid < namespace.revision)
+
+
+def read_keys(
+    connection: Connection, namespace: Namespace, keys: Sequence[bytes], *, fresh: bool, stamped: bool
+) -> Flow[Found]:
+    """See :meth:`quorate.backends.service.Session.get`. It runs in the thread of the connection."""
+    fresh = fresh or _is_behind(connection, namespace)
+    # Send everything at once. ZooKeeper answers the requests of a session in order.
+    asked = [connection.call("sync_async", "/")] if fresh or not keys else []
+    pairs = []
+    for key in keys:
+        path = path_of(key)
+        # Read the generation first, so that a guard fails if the node is created again in between.
+        generation = connection.call("exists_async", namespace.generation(path)) if stamped else None
+        pairs.append((key, generation, connection.call("get_async", path)))
+    for reply in asked:
+        yield reply
+    rows = []
+    revision = 0
+    for key, generation, reply in pairs:
+        stamp = None if generation is None else (yield generation)
+        revision = revision or connection.client.last_zxid
+        try:
+            value, stat = yield reply
+        except NoNodeError:
+            rows.append(KeyRow(key))
+        else:
+            rows.append(row_of(key, value, stat, None if stamp is None else stamp.version))
+    return Found(rows, revision or connection.client.last_zxid)
+
+
 @final
 class Scan:
     """One read of a range. Its flows run in the thread of the connection."""
 
-    def __init__(self, session: ZooKeeperSession, service: ZooKeeper, start: bytes, end: bytes) -> None:
-        self._session = session
-        self._service = service
+    def __init__(self, connection: Connection, namespace: Namespace, start: bytes, end: bytes) -> None:
+        self._connection = connection
+        self._namespace = namespace
         self._start = start
         self._end = end
         self._base = base_of(start, end)
@@ -84,7 +117,8 @@ class Scan:
 
     def _keys(self, fresh: bool) -> Flow[list[bytes]]:
         """List the keys of the range in order."""
-        synced = self._session.call("sync_async", "/") if fresh else None  # later requests wait for it
+        fresh = fresh or _is_behind(self._connection, self._namespace)
+        synced = self._connection.call("sync_async", "/") if fresh else None  # later requests wait for it
         directories = [self._base]
         keys = []
         while window := _take(directories, WINDOW):
@@ -103,14 +137,14 @@ class Scan:
     def _ask(self, method: str, paths: Sequence[str]) -> Flow[list[tuple[int, Any]]]:
         """Send a request for each path. Return the position and the answer of each node that can be read."""
         answers = []
-        for at, reply in enumerate([self._session.call(method, path) for path in paths]):
+        for at, reply in enumerate([self._connection.call(method, path) for path in paths]):
             try:
                 answers.append((at, (yield reply)))
             except NoNodeError:
                 pass
             except AccessDenied:
-                self._service.skip_protected(paths[at], directory_of(self._base) or "/")
-            self._revision = self._revision or self._session.client.last_zxid
+                self._namespace.skip_protected(paths[at], directory_of(self._base) or "/")
+            self._revision = self._revision or self._connection.client.last_zxid
         return answers
 
     def _is_untagged_key(self, path: str, stat: Any) -> Flow[bool]:
@@ -118,7 +152,7 @@ class Scan:
         if "/.quorate/" in path:
             return True
         # The client that created it may have had any directory above it as its prefix.
-        for root in (self._service.root, *(path[:at] for at, character in enumerate(path) if character == "/")):
+        for root in (self._namespace.root, *(path[:at] for at, character in enumerate(path) if character == "/")):
             generation, has_untagged = yield from self._generation(generation_of(root, path))
             if generation and generation.czxid < stat.czxid <= generation.mzxid and (has_untagged or stat.aversion):
                 return True
@@ -127,7 +161,7 @@ class Scan:
     def _generation(self, path: str) -> Flow[tuple[Any, bool]]:
         """Return the status of a generation node, and whether an earlier release has changed it."""
         while path not in self._generations:
-            replies = [self._session.call("exists_async", node) for node in (path + TALLY, path, path + TALLY)]
+            replies = [self._connection.call("exists_async", node) for node in (path + TALLY, path, path + TALLY)]
             try:
                 tally, stat, tally_after = (yield replies[0]), (yield replies[1]), (yield replies[2])
             except AccessDenied:

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Any, final
+from typing import Any, final
 
 from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, KeyRow
+from quorate.backends.zookeeper.connection import Connection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
+from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import WINDOW
 from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected, SessionLost
-
-if TYPE_CHECKING:
-    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
 __all__ = ["ZooKeeperWatch"]
 
@@ -33,14 +32,14 @@ class ZooKeeperWatch:
     the rows are those at the time of the last answer.
     """
 
-    def __init__(self, session: ZooKeeperSession, service: ZooKeeper, start: bytes, end: bytes, feed: Feed) -> None:
+    def __init__(self, connection: Connection, namespace: Namespace, start: bytes, end: bytes, feed: Feed) -> None:
         self.stopped = False
-        self._session = session
+        self._connection = connection
         self._start = start
         self._end = end
         self._key = start if end == start + b"\0" else None
         self._feed = feed
-        self._service = service
+        self._namespace = namespace
         self._parts = base_of(start, end)
         self._base = directory_of(self._parts) or "/"
         self._idle = Slot(True)
@@ -66,7 +65,7 @@ class ZooKeeperWatch:
             return
         self._unread.add(event.path)
         if self._key in self._rows and event.type == EventType.DELETED and not self.stopped:
-            revision = self._session.client.last_zxid + 1  # the deletion may be later; its revision is not known yet
+            revision = self._connection.client.last_zxid + 1  # the deletion may be later; its revision is not known yet
             self._feed.changed([KeyRow(self._key, self._rows.pop(self._key).value, 0, revision)], revision)
             if isinstance(self._feed, Reply) and self._feed.done:
                 return  # the caller wanted only the first change
@@ -102,7 +101,7 @@ class ZooKeeperWatch:
                 yield from self._store_answer(path, reply)
         if self.stopped:
             return
-        revision = self._session.client.last_zxid
+        revision = self._connection.client.last_zxid
         changed, self._changed = self._changed, set()
         if changed is None:
             self._feed.reset([self._rows[key] for key in sorted(self._rows)], revision, min(self._since, revision))
@@ -112,10 +111,10 @@ class ZooKeeperWatch:
             )
 
     def _request(self, path: str) -> Reply[Any]:
-        session = self._session
+        connection = self._connection
         if path in self._directories:
-            return session.call("get_children_async", path, watch=session.handle_event, include_data=True)
-        return session.call("get_async", path, watch=session.handle_event)
+            return connection.call("get_children_async", path, watch=connection.handle_event, include_data=True)
+        return connection.call("get_async", path, watch=connection.handle_event)
 
     def _store_answer(self, path: str, reply: Reply[Any]) -> Flow[None]:
         key = self._keys.get(path)
@@ -124,7 +123,7 @@ class ZooKeeperWatch:
         except AccessDenied:
             if key in self._rows or path in self._names:
                 raise  # it was readable before, so changes would be missed
-            self._service.skip_protected(path, self._base)
+            self._namespace.skip_protected(path, self._base)
             self._forget(path)
             return
         except NoNodeError:
@@ -133,7 +132,7 @@ class ZooKeeperWatch:
                 self._unread.update(self._forget(path))
             else:
                 self._names.pop(path, None)
-                if (yield self._session.call("exists_async", path, watch=self._session.handle_event)):
+                if (yield self._connection.call("exists_async", path, watch=self._connection.handle_event)):
                     self._unread.add(path)
                 self._since = max(self._since, (yield from self._absent_since(path)))
         else:
@@ -151,8 +150,8 @@ class ZooKeeperWatch:
         with contextlib.suppress(AccessDenied):
             while stat is None:
                 path = path.rpartition("/")[0]
-                stat = yield self._session.call("exists_async", path or "/")
-        return int(self._session.client.last_zxid if stat is None else stat.pzxid)
+                stat = yield self._connection.call("exists_async", path or "/")
+        return int(self._connection.client.last_zxid if stat is None else stat.pzxid)
 
     def _store_children(self, path: str, names: set[str]) -> None:
         """Follow the new children of a directory. Deleted ones are reported by their own watches."""
@@ -183,19 +182,19 @@ class ZooKeeperWatch:
 
     def _read_key(self, key: bytes) -> Flow[None]:
         path = path_of(key)
-        session = self._session
+        connection = self._connection
         self._unread.clear()
         try:
             value, stat = yield self._request(path)
         except NoNodeError:
-            if (yield session.call("exists_async", path, watch=session.handle_event)):  # it reports the creation
+            if (yield connection.call("exists_async", path, watch=connection.handle_event)):  # it reports the creation
                 self._stale = True  # it was created in between
                 return
             self._rows, since = {}, (yield from self._absent_since(path))
         else:
             self._rows, since = {key: row_of(key, value, stat, None)}, stat.mzxid
         if not self.stopped and not self._unread:
-            revision = session.client.last_zxid
+            revision = connection.client.last_zxid
             self._feed.reset(list(self._rows.values()), revision, min(since, revision))
 
     def end(self, refusal: QuorateError | None = None) -> None:

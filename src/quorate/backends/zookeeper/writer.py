@@ -1,10 +1,14 @@
-"""Turns guarded writes into transactions of ZooKeeper, and creates the directories that they need."""
+"""Turns guarded writes into transactions of ZooKeeper, and creates the directories that they need.
+
+ZooKeeper checks only `dataVersion`, which restarts when a node is deleted and created again. So each
+creation also writes a *generation* node, which many keys share, and guards check it too.
+"""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import Any, Final, final
 
 from kazoo.exceptions import (
     AuthFailedError,
@@ -17,17 +21,16 @@ from kazoo.exceptions import (
     RuntimeInconsistency,
 )
 from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, Transaction
-from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_acl, make_digest_acl
+from kazoo.security import make_acl
 
 from quorate.backends.service import Committed, KeyRow, Write
+from quorate.backends.zookeeper.connection import Connection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
-from quorate.backends.zookeeper.scan import TAG, TALLY
+from quorate.backends.zookeeper.namespace import Namespace
+from quorate.backends.zookeeper.scan import TAG, TALLY, read_keys
 from quorate.backends.zookeeper.wire import CreateContainer
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected
-
-if TYPE_CHECKING:
-    from quorate.backends.zookeeper.service import ZooKeeper, ZooKeeperSession
 
 __all__ = ["Writer"]
 
@@ -39,24 +42,20 @@ NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 
 @final
 class Writer:
-    """The writes of one session. Its flows run in the thread of the connection."""
+    """The writes of one session. Its flows run in the thread of the connection.
 
-    def __init__(self, session: ZooKeeperSession, service: ZooKeeper) -> None:
-        self._session = session
-        self._service = service
-        self._acl: list[Any] = []  # of new nodes; chosen by the first transaction
+    ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root.
+    """
 
-    def _choose_acl(self) -> Flow[list[Any]]:
-        service, url = self._service, self._service.url
-        if not service.inherits_acl:
-            if service.sasl:
-                return list(CREATOR_ALL_ACL)
-            return (
-                list(OPEN_ACL_UNSAFE) if url.user is None else [make_digest_acl(url.user, url.password or "", all=True)]
-            )
-        root = service.root or "/"
+    def __init__(self, connection: Connection, namespace: Namespace, acl: list[Any]) -> None:
+        self._connection = connection
+        self._namespace = namespace
+        self._acl = acl
+
+    def _inherited_acl(self) -> Flow[list[Any]]:
+        root = self._namespace.root or "/"
         try:
-            acl, _ = yield self._session.call("get_acls_async", root)
+            acl, _ = yield self._connection.call("get_acls_async", root)
         except NoNodeError:
             raise ConfigError(f"acl=inherit copies the ACL of {root}, which does not exist; create it first") from None
         if any(entry.id.scheme == "digest" and entry.id.id.endswith(":x") for entry in acl):
@@ -67,21 +66,23 @@ class Writer:
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
     ) -> Flow[Committed]:
         """See :meth:`quorate.backends.service.Session.commit`."""
-        self._acl = self._acl or (yield from self._choose_acl())
+        self._acl = self._acl or (yield from self._inherited_acl())
         rows = {row.key: row for row in expected}
         known = {write.key: write.before for write in writes}  # corrected after errors
         while True:
             steps = list(self._steps(rows, writes, known))
-            if not self._session.client.connected or self._session.over:
-                yield self._session.call("sync_async", "/")  # raises the reason
+            if not self._connection.client.connected or self._connection.is_over:
+                yield self._connection.call("sync_async", "/")  # raises the reason
                 continue
-            committing = self._session.write(Transaction([operation for _, _, operation in steps]))
+            committing = self._connection.write(Transaction([operation for _, _, operation in steps]))
             # This request follows at once, so its answer has the state after the transaction.
             listing = (
-                None if look is None else self._session.call("get_children_async", directory_of(base_of(*look)) or "/")
+                None
+                if look is None
+                else self._connection.call("get_children_async", directory_of(base_of(*look)) or "/")
             )
             results = yield committing
-            revision = self._session.client.last_zxid
+            revision = self._connection.client.last_zxid
             wrong = [at for at, result in enumerate(results) if isinstance(result, KazooException)]
             if not wrong:
                 break
@@ -90,7 +91,7 @@ class Writer:
             )
             (purpose, key, operation), error = steps[at], results[at]
             if isinstance(error, (NoAuthError, AuthFailedError)):
-                raise AccessDenied(f"ZooKeeper does not allow to write {operation.path}: {type(error).__name__}")
+                raise AccessDenied(f"ZooKeeper does not allow writing {operation.path}: {type(error).__name__}")
             if purpose == "generation" and isinstance(error, NoNodeError):
                 yield from self._make_directory(operation.path.rpartition("/")[0])
                 missing = [step.path for purpose, _, step in steps if purpose == "generation"]
@@ -104,9 +105,10 @@ class Writer:
             else:
                 # The row was not read or has changed. It is not expected, so read it and try again.
                 unread = [key, *(key for key, row in known.items() if row is None)]
-                known.update((row.key, row) for row in (yield self._session.get(unread, fresh=False)).rows)
+                found = yield from read_keys(self._connection, self._namespace, unread, fresh=False, stamped=False)
+                known.update((row.key, row) for row in found.rows)
         done = self._committed(steps, results, writes, known, revision)
-        self._service.revision = max(self._service.revision, done.revision)
+        self._namespace.revision = max(self._namespace.revision, done.revision)
         if look is None or listing is None:
             return done
         try:
@@ -126,7 +128,7 @@ class Writer:
         for row in expected.values():
             path = path_of(row.key)
             if row.exists and row.stamp is not None:
-                generation = self._service.generation(path)
+                generation = self._namespace.generation(path)
                 if generation not in checked:  # if two stamps differ, the transaction fails and starts again
                     checked.add(generation)
                     yield "check", row.key, CheckVersion(generation, row.stamp)
@@ -151,7 +153,7 @@ class Writer:
                     yield "check", write.key, Delete(path, -1)
                 continue
             exists = not write.owned if before is None else before.exists
-            owner = self._session.id if write.owned else 0
+            owner = self._connection.id if write.owned else 0
             if exists and (before is None or before.session == owner):
                 yield "set", write.key, SetData(path, write.value, version)
                 continue
@@ -159,7 +161,7 @@ class Writer:
                 yield "delete", write.key, Delete(path, version)  # because a node cannot change its owner
             yield "create", write.key, self._create(path, write.value, write.owned)
             if not write.unique:
-                generations.add(self._service.generation(path))
+                generations.add(self._namespace.generation(path))
         for path in generations:
             yield "generation", b"", SetData(path, b"", -1)
             yield "generation", b"", SetData(path + TALLY, b"", -1)
@@ -188,9 +190,9 @@ class Writer:
                 before = known[write.key]
                 rows.append(row_of(write.key, write.value, stat, None if before is None else before.stamp))
             else:
-                generation = stats.get(self._service.generation(path))
+                generation = stats.get(self._namespace.generation(path))
                 stamp = None if generation is None else generation.version
-                owner = self._session.id if write.owned else 0
+                owner = self._connection.id if write.owned else 0
                 rows.append(KeyRow(write.key, write.value, revision, revision, 1, owner, stamp))
         return Committed(revision, tuple(rows))
 
@@ -205,8 +207,8 @@ class Writer:
     def _make(self, *paths: str, container: bool) -> Flow[None]:
         """Create nodes unless they exist."""
         kind, flags = (CreateContainer, CONTAINER_FLAG) if container else (Create, 0)
-        acl = [*self._acl, NEIGHBORS] if self._service.root.startswith(f"{paths[0]}/") else self._acl
-        replies = [self._session.write(kind(path, b"", acl, flags)) for path in paths if path]
+        acl = [*self._acl, NEIGHBORS] if self._namespace.root.startswith(f"{paths[0]}/") else self._acl
+        replies = [self._connection.write(kind(path, b"", acl, flags)) for path in paths if path]
         for reply in replies:
             with contextlib.suppress(NodeExistsError):
                 yield reply

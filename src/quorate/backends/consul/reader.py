@@ -1,0 +1,81 @@
+"""Reads keys and ranges from Consul, under the names that `names.py` gives them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, final
+
+from quorate.backends.consul.names import key_of, names_of, path_of, request_of, rows_of
+from quorate.backends.consul.wire import Agents, Answer
+from quorate.backends.reply import carry, no_pause
+from quorate.backends.service import Found, KeyRow
+from quorate.client.flow import Flow
+from quorate.errors import ConfigError, Rejected
+
+__all__ = ["KeyReader", "not_consul"]
+
+
+def not_consul(shown: str) -> ConfigError:
+    """Return the error for an HTTP server that does not know the paths of Consul."""
+    return ConfigError(f"{shown} is not a Consul agent: it answers with HTTP 404")
+
+
+@final
+class KeyReader:
+    """The reads of one client. They need no session. ``absent`` is a key that never exists."""
+
+    def __init__(self, agents: Agents, absent: bytes, shown: str) -> None:
+        self._agents = agents
+        self._absent = absent
+        self._shown = shown
+
+    def get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
+        """See :meth:`quorate.backends.service.Session.get`."""
+        # The index of a key that never existed is the latest index.
+        items, revision = yield from self._items(keys or [self._absent], fresh)
+        rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
+        return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
+
+    def range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
+        """See :meth:`quorate.backends.service.Session.range`."""
+        name, query = request_of(start, end)
+        answer = yield from self._read(name, "keys" if keys_only else query, fresh)
+        if keys_only:
+            keys = sorted(set(map(key_of, answer.body or ())))
+            rows = [KeyRow(key) for key in keys if start <= key and (not end or key < end)]
+        else:
+            rows = rows_of(answer.body or (), start, end)
+        return Found(rows[:limit] if limit else rows, answer.revision, 0 < limit < len(rows))
+
+    def names(self, keys: Iterable[bytes]) -> Flow[dict[bytes, list[str]]]:
+        """Return the names in use for keys that another program may have stored under a second name."""
+        ambiguous = [key for key in keys if len(names_of(key)) > 1]
+        items, _ = yield from self._items(ambiguous, True)
+        return {key: names for key in ambiguous if (names := [name for name in names_of(key) if name in items])}
+
+    def _items(self, keys: Iterable[bytes], fresh: bool) -> Flow[tuple[dict[str, dict[str, Any]], int]]:
+        """Return what Consul stores under the names of some keys, and the revision."""
+        asked = {name: carry(self._read(name, "", fresh), no_pause) for key in keys for name in names_of(key)}
+        items: dict[str, dict[str, Any]] = {}
+        revisions = []
+        for name, reply in asked.items():
+            answer = yield reply
+            revisions.append(answer.revision)
+            items.update((name, item) for item in answer.body or () if item["Key"] == name)
+        return items, min(revisions, default=0)
+
+    def _read(self, name: str, query: str, fresh: bool) -> Flow[Answer]:
+        """Read at least a name, or with the query "recurse" or "keys" at least all names that begin with it."""
+        while True:
+            is_strict = self._agents.is_strict
+            try:
+                answer: Answer = yield self._agents.ask(
+                    "GET", path_of(name, query, is_strict) + ("consistent" if fresh else "")
+                )
+            except Rejected as error:
+                if is_strict or not self._agents.learn_strictness(error):
+                    raise
+            else:
+                if answer.status == 404 and not answer.revision:
+                    raise not_consul(self._shown)
+                return answer

@@ -1,0 +1,44 @@
+"""The connection that all sessions of a client share. The keeper (`leases.py`) replaces it when it fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, final
+
+from quorate.backends.etcd.wire import Connection
+from quorate.backends.reply import Reply, failed
+from quorate.errors import NoQuorum
+
+__all__ = ["Channel"]
+
+
+@final
+class Channel:
+    """Sends requests to the member that is in use. Methods may be called from any thread."""
+
+    def __init__(self, shown: str) -> None:
+        self.connection: Connection | None = None
+        self.trouble = ""  # why there is no connection, for users
+        self.revision = 0  # of the latest write of this client
+        self._shown = shown
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether requests can be sent."""
+        connection = self.connection
+        return connection is not None and not connection.why
+
+    def ask(self, method: str, request: Any) -> Reply[Any]:
+        """Send a request, if there is a connection."""
+        connection = self.connection
+        if connection is None or connection.why:
+            return failed(NoQuorum(f"no server of {self._shown} can be reached: {self.trouble}"))
+        return connection.ask(method, request)
+
+    def soon(self, call: Callable[[], Any]) -> None:
+        """Call in the thread that receives the answers, or at once without a connection."""
+        connection = self.connection
+        if connection is None:
+            call()
+        else:
+            connection.soon(call)

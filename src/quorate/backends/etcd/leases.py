@@ -1,0 +1,290 @@
+"""Leases, which are the sessions of etcd, and the *keeper*, a thread that renews them.
+
+If the member in use does not answer or has no leader, the keeper connects to another one.
+"""
+
+from __future__ import annotations
+
+import math
+import queue
+import random
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.members import Members
+from quorate.backends.etcd.watch import WatchSet, WatchStream
+from quorate.backends.etcd.wire import Connection, message
+from quorate.backends.reply import Reply
+from quorate.backends.service import Use
+from quorate.engine.slot import Slot
+from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError
+
+__all__ = ["Keeper", "Lease"]
+
+RENEW_SHARE: Final = 1 / 5
+"""The time between two renewals, as a share of the time to live."""
+MARGIN_SHARE: Final = 1 / 10
+"""The margin for different clock speeds, as a share of the time to live."""
+SILENCE_SHARE: Final = 1 / 3
+"""The time to wait for the answer to a renewal before the client connects again, as a share of the time to live."""
+CONNECT_SECONDS: Final = 2.0
+"""The time to wait for members when a client connects, or less if a session would be lost."""
+PAUSE_SECONDS: Final = 0.1
+"""Seconds between attempts to connect."""
+REFUSAL_SECONDS: Final = (1.0, 30.0)
+"""The first and the longest pause after a refused login. Checking a password is expensive for the servers."""
+PROXY_SECONDS: Final = 0.5
+"""The time by which `etcd grpc-proxy` may delay a renewal."""
+
+
+@final
+class Lease:
+    """The lifetime of a session. For ``Use.READING``, etcd is not asked for a lease, and ``id`` stays 0."""
+
+    def __init__(self, keeper: Keeper, ttl: float, report: Callable[[str], None], use: Use) -> None:
+        self.opened: Final[Reply[None]] = Reply()
+        self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
+        self.is_over = False
+        self.id = 0
+        self.ttl = ttl
+        self.report: Final = report
+        self._keeper = keeper
+        self._confirmed = 0.0  # when the last acknowledged renewal was sent
+        self._use = use
+        self._sent: float | None = None  # when the unanswered renewal was sent
+        self._next = 0.0  # when the next renewal is due
+        self._closed: Reply[None] | None = None
+
+    @property
+    def deadline(self) -> float:
+        """See :attr:`quorate.backends.service.Session.deadline`."""
+        # etcd counts from the arrival of the renewal, and a new leader restarts the time.
+        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+
+    def renew(self, connection: Connection, now: float) -> float:
+        """Open or renew the lease if it is due. Return when to call again."""
+        if now < self._next:
+            return self._next
+        if (sent := self._sent) is not None:
+            if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
+                connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
+        elif self._use is Use.READING:
+            # Without a lease, only a read shows whether the member still answers.
+            if not self.opened.set(None) and not self._keeper.has_leases:
+                self._sent = now
+                self._keeper.members.probe(connection).then(self._probed)
+        elif self.id:
+            self._sent = now
+            connection.renew(self.id).then(lambda reply: self._renewed(reply, now))
+        else:
+            lease_id = random.getrandbits(62) | 1
+            request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
+            # If the answer is lost, the client requests another lease. The first one has no keys and expires.
+            connection.ask("Lease/LeaseGrant", request).then(lambda reply: self._granted(reply, now))
+        self._next = now + self.ttl * RENEW_SHARE
+        return self._next
+
+    def renew_at_once(self) -> None:
+        """Renew at once, because there is a new connection."""
+        self._sent = None
+        self._next = 0.0
+
+    def _granted(self, reply: Reply[Any], sent: float) -> None:
+        if isinstance(reply.error, (NoQuorum, Indeterminate)):
+            self._next = 0.0
+            return
+        if reply.error is not None:
+            self.opened.fail(reply.error)
+            self.close()
+            return
+        grant = reply.wait()
+        if self.id or self.is_over:
+            return  # a late answer
+        self.id, self._confirmed = grant.ID, sent
+        if self.ttl < 1 or math.ceil(self.ttl) < grant.TTL:
+            self._keeper.min_ttl = float(grant.TTL)
+            self.opened.fail(
+                LimitExceeded(
+                    f"etcd keeps leases for {grant.TTL} s at least, and {self.ttl:g} s were asked for; choose a longer "
+                    "lease, or a shorter --election-timeout of the servers"
+                )
+            )
+            self.close()
+            return
+        self.ttl = float(grant.TTL)
+        self.opened.set(None)
+
+    def _probed(self, reply: Reply[Any]) -> None:
+        self._sent = None
+
+    def _renewed(self, reply: Reply[int], sent: float) -> None:
+        self._sent = None
+        if reply.error is not None:
+            return  # the keeper connects again
+        remaining = reply.wait()
+        if remaining <= 0:
+            self.lose()
+        else:  # a proxy that could not renew the lease answers with the rest of its time
+            self._confirmed = max(self._confirmed, sent - max(self.ttl - remaining, 0.0))
+
+    def lose(self) -> None:
+        """Handle the end of the lease."""
+        if not self.is_over:
+            self.close()
+            self.report("lost")
+
+    def close(self) -> Reply[None]:
+        """Stop renewing the lease, and revoke it."""
+        if self._closed is None:
+            self.is_over = True
+            self._closed = Reply()
+            self._keeper.revoke(self, self._closed)
+            self.ended.set(None)
+        return self._closed
+
+
+@final
+class Keeper:
+    """Keeps the channel connected and the leases alive, in a thread that the first lease starts."""
+
+    def __init__(self, channel: Channel, members: Members, watches: WatchSet) -> None:
+        self.members: Final = members
+        self.min_ttl = 0.0  # see `Service.min_ttl`
+        self._channel = channel
+        self._watches = watches
+        self._refusal: QuorateError | None = None  # why the servers refused the last login
+        self._refusal_seconds = 0.0
+        self._refused_until = 0.0
+        self._leases: dict[Lease, None] = {}
+        self._ending: dict[Lease, tuple[Reply[None], float]] = {}  # leases to revoke, and when they expire anyway
+        self._is_suspended = False
+        self._is_closed = False
+        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
+        self._starts = Slot(True)  # taken by the call that starts the thread
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether any lease is being renewed."""
+        return any(lease.id for lease in list(self._leases))
+
+    def grant(self, ttl: float, report: Callable[[str], None], use: Use) -> Lease:
+        """Return a lease that is being opened."""
+        lease = Lease(self, ttl, report, use)
+        self._leases[lease] = None
+        self._wake()
+        if self._starts.take():
+            threading.Thread(target=self._keep, name="quorate-etcd", daemon=True).start()
+        return lease
+
+    def revoke(self, lease: Lease, ended: Reply[None]) -> None:
+        """Revoke a lease now, or as soon as there is a connection."""
+        self._leases.pop(lease, None)
+        if not lease.id:
+            ended.set(None)
+            return
+        self._ending[lease] = ended, time.monotonic() + lease.ttl
+        self._send_revocation(lease)
+
+    def _send_revocation(self, lease: Lease) -> None:
+        def handle_answer(answered: Reply[Any]) -> None:
+            if not isinstance(answered.error, (NoQuorum, Indeterminate)):
+                self._ending.pop(lease, None)
+                ended.set(None)
+
+        pending = self._ending.get(lease)
+        if pending is not None:
+            ended, until = pending
+            if time.monotonic() >= until:
+                self._ending.pop(lease, None)  # it has expired
+                ended.set(None)
+            else:
+                self._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=lease.id)).then(handle_answer)
+
+    def close(self) -> None:
+        """End the thread and its connection. The leases expire."""
+        self._is_closed = True
+        self._wake()
+
+    # In the thread of the keeper
+
+    def _wake(self) -> None:
+        self._signals.put(None)
+
+    def _wait(self, seconds: float) -> None:
+        """Wait for ``seconds`` or until a signal."""
+        try:
+            self._signals.get(timeout=max(seconds, 0.0))
+            while True:
+                self._signals.get_nowait()
+        except queue.Empty:
+            pass
+
+    def _keep(self) -> None:
+        while not self._is_closed:
+            connection, stream = self._channel.connection, self._watches.stream
+            if connection is None or stream is None or connection.why:
+                if self._refusal is not None and (pause := self._refused_until - time.monotonic()) > 0:
+                    self._refuse(self._refusal)
+                    self._wait(pause)
+                elif not self._leases and not self._ending:
+                    self._wait(60.0)
+                elif not self._connect():
+                    time.sleep(PAUSE_SECONDS)
+                continue
+            now = time.monotonic()
+            stream.check(now)
+            due = [lease.renew(connection, now) for lease in list(self._leases)]
+            self._wait(min(due, default=now + 60.0) - now)
+        if self._channel.connection is not None:
+            self._channel.connection.close()
+
+    def _connect(self) -> bool:
+        """Connect to the first member that answers. Return whether one did."""
+        old, self._channel.connection = self._channel.connection, None
+        self._watches.stream = None
+        if old is not None:
+            self._channel.trouble = old.why
+            old.close()
+        ttl = min((lease.ttl for lease in list(self._leases)), default=math.inf)
+        try:
+            connection = self.members.connect(min(CONNECT_SECONDS, max(ttl * SILENCE_SHARE, 0.5)), self._wake)
+        except QuorateError as error:
+            self._channel.trouble = str(error)
+            if not isinstance(error, NoQuorum):
+                first, longest = REFUSAL_SECONDS
+                self._refusal, self._refusal_seconds = error, min(max(2 * self._refusal_seconds, first), longest)
+                self._refused_until = time.monotonic() + self._refusal_seconds
+                self._refuse(error)
+            if not self._is_suspended:
+                self._is_suspended = True
+                self._report("suspended")
+            return False
+        self._channel.trouble = ""
+        self._refusal, self._refusal_seconds = None, 0.0
+        self._watches.stream = WatchStream(connection)
+        self._channel.connection = connection
+        for lease in list(self._leases):
+            lease.renew_at_once()
+        self._watches.resume()
+        for lease in list(self._ending):
+            self._send_revocation(lease)
+        if self._is_suspended:
+            self._is_suspended = False
+            self._report("connected")
+        return True
+
+    def _report(self, event: str) -> None:
+        for lease in list(self._leases):
+            if lease.opened.done:
+                lease.report(event)
+
+    def _refuse(self, error: QuorateError) -> None:
+        """Fail all leases that are being opened, because another attempt to connect would fail too."""
+        for lease in list(self._leases):
+            if lease.opened.fail(error):
+                lease.close()
+            elif not lease.id:  # it only reads, and the next read gets the error
+                lease.lose()

@@ -1,0 +1,76 @@
+"""Reads keys, sessions and permits. None of this needs the right to write."""
+
+from __future__ import annotations
+
+from typing import final
+
+from quorate.backends.command import key_value
+from quorate.backends.entries import entries_of, is_entry, permit_of
+from quorate.backends.layout import Layout
+from quorate.backends.link import Link
+from quorate.backends.service import Found
+from quorate.backends.sessions import Sessions
+from quorate.client.backend import Rows
+from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
+from quorate.store import KeyValue
+from quorate.store.views import Permit, SessionView
+
+__all__ = ["Reads"]
+
+
+@final
+class Reads:
+    """The reads of :class:`quorate.client.backend.Backend`."""
+
+    def __init__(self, link: Link, layout: Layout, sessions: Sessions) -> None:
+        self._link = link
+        self._layout = layout
+        self._read = sessions.read
+
+    def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
+        (row,) = (yield from self._read(lambda session: session.get([key], fresh=not local), timeout)).rows
+        return key_value(row) if row.exists else None
+
+    def range(
+        self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False
+    ) -> Flow[Rows]:
+        if not keys_only and (page := self._link.service.page_rows):
+            limit = min(limit or page, page)
+        found = yield from self._range(start, end, limit, local, timeout, keys_only)
+        return Rows([key_value(row) for row in found.rows], found.more, found.revision)
+
+    def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
+        return len((yield from self._range(start, end, 0, local, timeout, keys_only=True)).rows)
+
+    def _range(self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, keys_only: bool) -> Flow[Found]:
+        def read(start: bytes, end: bytes, limit: int) -> Flow[Found]:
+            return self._read(
+                lambda session: session.range(start, end, limit=limit, fresh=not local, keys_only=keys_only), timeout
+            )
+
+        return self._layout.visible(read, start, end, limit)
+
+    def barrier(self, timeout: float) -> Flow[int]:
+        return (yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision
+
+    def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
+        key = self._layout.mark(session)
+        (mark,) = (yield from self._read(lambda reader: reader.get([key], fresh=True), timeout)).rows
+        if not mark.exists:
+            return None
+        number, ttl_ms, label = mark.value.split(b" ", 2)
+        return SessionView(session, int(float(ttl_ms)), 0, int(number), 0, b"", label)
+
+    def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:
+        directory = self._layout.directory(name)
+        found = yield from self._read(lambda session: session.range(*directory, limit=0, fresh=True), timeout)
+        return permit_of(name, entries_of(found.rows), limit)
+
+    def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
+        prefix = self._layout.permits
+        found = yield from self._read(
+            lambda session: session.range(prefix, prefix_end(prefix), limit=0, fresh=True, keys_only=True), timeout
+        )
+        names = sorted({self._layout.permit_name(row.key) for row in found.rows if is_entry(row.key)})
+        return [name for name in names if start <= name and (not end or name < end)][: limit or None]

@@ -1,0 +1,167 @@
+"""Reads and transactions in one session of a service, repeated until they have an answer and applied exactly once.
+
+The session owns a row, its *mark*, which every transaction expects and changes. After a lost answer, the mark shows
+whether the transaction was committed, and prevents it from being committed later. The mark also stores the label of the
+client for operators. A session that only reads has no mark.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, final
+
+from quorate.backends.reply import Reply
+from quorate.backends.service import REFUSED, RETRY_SECONDS, Committed, Found, KeyRow, NoSpace, Session, Write
+from quorate.client.flow import Flow, Pause
+from quorate.errors import Indeterminate, NoQuorum, NotHappened, SessionLost
+
+__all__ = ["Transactions"]
+
+
+@final
+class Transactions:
+    """The requests of one session. Only one commit may run at a time.
+
+    ``mark`` is the key of the mark, or None for a session that only reads. In all methods, ``until`` is the time of
+    ``time.monotonic()`` after which a failed request is not repeated.
+    """
+
+    def __init__(self, session: Session, mark: bytes | None, label: str) -> None:
+        self.session: Final = session
+        self.loss: str | None = None  # why the client has given up the session; no request is sent after that
+        self._mark = KeyRow(mark or b"")
+        self._description = b"%d %s" % (session.ttl * 1000, label.encode())
+        self._number = 0  # of the latest transaction
+
+    def get(self, keys: Sequence[bytes], until: float, *, fresh: bool = False, stamped: bool = True) -> Flow[Found]:
+        """Read rows. A transaction can expect them if they are ``stamped``."""
+        if not keys:
+            return Found([], 0)
+        return (yield from self._read(lambda session: session.get(keys, fresh=fresh, stamped=stamped), until))
+
+    def range(self, start: bytes, end: bytes, until: float, *, limit: int = 0, fresh: bool = False) -> Flow[Found]:
+        """Read the existing keys of a range."""
+        return (yield from self._read(lambda session: session.range(start, end, limit=limit, fresh=fresh), until))
+
+    def deletable(self, start: bytes, end: bytes, limit: int, until: float) -> Flow[Found]:
+        """Read the rows that the deletion of a range applies to."""
+        return self._read(lambda session: session.deletable(start, end, limit), until)
+
+    def _read(self, request: Callable[[Session], Reply[Found]], until: float) -> Flow[Found]:
+        while True:
+            try:
+                found: Found = yield request(self._alive())
+            except REFUSED:
+                raise
+            except (NotHappened, Indeterminate) as error:
+                if time.monotonic() >= until:
+                    raise NoQuorum(f"the service could not be read in time: {error}") from error
+            else:
+                return found
+            yield Pause(RETRY_SECONDS)
+
+    def _alive(self) -> Session:
+        if self.loss is not None:
+            raise SessionLost(f"the session was lost: {self.loss}", outcome=Indeterminate("it may have been done"))
+        return self.session
+
+    def commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
+    ) -> Flow[Committed]:
+        """Commit a transaction exactly once. The result has ``revision`` 0 if an expected row has changed."""
+        if not self._mark.key:
+            return (yield from self._delete_without_mark(expected, writes))
+        done = yield from self._commit(expected, writes, until, look)
+        for write, row in zip(writes, done.rows, strict=False):
+            if row.session and not write.owned and write.value is not None:
+                # The key was set without a read, and still belongs to a session. Remove it from the session, unless the
+                # key has changed since then.
+                (now,) = (yield from self.get([write.key], math.inf)).rows
+                if now.mod_revision != row.mod_revision:
+                    continue
+                again = yield from self._commit([now], [Write(write.key, write.value, before=now)], math.inf)
+                if again.revision:
+                    rows = tuple(again.rows[0] if other is row else other for other in done.rows)
+                    done = Committed(again.revision, rows)
+        return done
+
+    def _commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
+    ) -> Flow[Committed]:
+        while True:
+            mark = self._next_mark()
+            try:
+                done: Committed = yield self._alive().commit([self._mark, *expected], [*writes, mark], look)
+            except Indeterminate:
+                row = yield from self._settle(mark)
+                if row is not None:
+                    return (yield from self._recover(row, writes))
+                if time.monotonic() >= until:
+                    raise NoQuorum("the service has not received the request in time") from None
+            except NoSpace:
+                # etcd may apply the transaction that fills it, and report the error nevertheless.
+                (row,) = (yield from self.get([mark.key], math.inf, fresh=True)).rows
+                if row.value == mark.value:
+                    self._mark = row
+                    return (yield from self._recover(row, writes))
+                if not row.exists or any(write.value is not None for write in writes):
+                    raise
+                return (yield from self._delete_without_mark([row, *expected], writes))
+            except REFUSED:
+                raise
+            except NotHappened as error:
+                if time.monotonic() >= until:
+                    raise NoQuorum(f"the service could not be reached in time: {error}") from error
+            else:
+                if done.revision:
+                    self._mark = done.rows[-1]
+                    return Committed(done.revision, done.rows[:-1], done.seen)
+                if not expected:  # only the mark was expected, and only the end of the session deletes it
+                    raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
+                return done
+            yield Pause(RETRY_SECONDS)
+
+    def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
+        """Return the result of a transaction that its mark has shown to be committed."""
+        keys = [write.key for write in writes if write.value is not None]
+        found = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
+        rows = {row.key: row for row in found.rows}
+        return Committed(mark.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
+
+    def _delete_without_mark(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
+        """Delete keys of a full service. The transaction is sent once, and a lost answer raises Indeterminate."""
+        done: Committed = yield self._alive().commit(expected, writes)
+        return done
+
+    def _next_mark(self) -> Write:
+        self._number += 1
+        value = b"%d %s" % (self._number, self._description)
+        return Write(self._mark.key, value, owned=True, before=self._mark, unique=True)
+
+    def _settle(self, lost: Write) -> Flow[KeyRow | None]:
+        """Find out whether a transaction with a lost answer was committed. Return its mark, or None if it was not.
+
+        Reading the mark is not enough, because the transaction may still arrive. So this method changes the mark. If
+        that succeeds, the transaction can no longer be committed. If it fails, the transaction was committed before.
+        """
+        while True:
+            mark = self._next_mark()
+            try:
+                done: Committed = yield self._alive().commit([self._mark], [mark])
+            except REFUSED as error:
+                raise Indeterminate(
+                    f"the answer was lost, and the service refuses to check the outcome: {error}"
+                ) from error
+            except (Indeterminate, NotHappened):
+                yield Pause(RETRY_SECONDS)
+                continue
+            if done.revision:
+                self._mark = done.rows[-1]
+                return None
+            (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
+            if not row.exists:
+                raise SessionLost("the service has ended the session", outcome=Indeterminate("it may have been done"))
+            self._mark = row
+            return row if row.value == lost.value else None

@@ -1,0 +1,308 @@
+"""The lifetime of one ZooKeeper session, which has its own connection: login, renewals and requests.
+
+A follower acknowledges pings without the leader, and reports them to it every half tick. Only an answer
+of the leader proves that it keeps the session. So a session sends `sync` every twelfth of its timeout, and its deadline
+is a third of the timeout early. Half a tick is at most a quarter of the timeout, because the minimum is two ticks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final, Protocol, TypeVar, final
+
+from kazoo.exceptions import (
+    AuthFailedError,
+    ConnectionClosedError,
+    ConnectionDropped,
+    ConnectionLoss,
+    NoAuthError,
+    SASLException,
+    SessionClosedRequireSaslError,
+    SessionExpiredError,
+    SessionMovedError,
+)
+from kazoo.protocol.serialization import Connect
+from kazoo.protocol.states import KazooState, WatchedEvent
+
+from quorate.backends.reply import Reply, carry, failed, no_pause
+from quorate.backends.zookeeper.wire import Handler
+from quorate.client.flow import Flow
+from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
+
+__all__ = ["RENEWAL_SHARE", "Connection", "too_short"]
+
+RENEWAL_SHARE: Final = 1 / 12
+MARGIN_SHARE: Final = 1 / 3
+SILENCE_SHARE: Final = 1 / 6
+SILENCE_SECONDS: Final = 0.2
+"""The time that a server may be silent, as a share of the timeout and as a minimum."""
+COMMAND_SECONDS: Final = 2.0
+
+SASL_REQUIRED: Final = (
+    "ZooKeeper requires SASL; write zookeeper://user:password@host/prefix?sasl=digest-md5, or ?sasl=gssapi for Kerberos"
+)
+
+T = TypeVar("T")
+
+_log = logging.getLogger("quorate.backends")
+
+
+class Watcher(Protocol):
+    """Receives the events of a connection, in its thread."""
+
+    def handle_event(self, event: WatchedEvent) -> None:
+        """Handle a change of any watched node, or the loss of the connection."""
+
+    def refresh(self) -> None:
+        """Read again what is missing, because the state of the connection has changed."""
+
+    def end(self) -> None:
+        """Handle the end of the session."""
+
+
+def _settle(reply: Reply[Any], result: Any, is_over: bool) -> None:
+    """Settle a reply with the result of kazoo. The calling flow handles kazoo's own exceptions about nodes."""
+    error = result.exception
+    if error is None:
+        reply.set(result.value)
+    elif isinstance(error, (SessionExpiredError, ConnectionClosedError)) or is_over:
+        reply.fail(SessionLost("the ZooKeeper session is over", outcome=Indeterminate("it may have been done")))
+    elif isinstance(error, (ConnectionLoss, SessionMovedError, RuntimeError)):  # see `_read_answer` for RuntimeError
+        reply.fail(ConnectionLost("the connection to ZooKeeper ended before the answer came"))
+    elif isinstance(error, SessionClosedRequireSaslError):
+        reply.fail(AccessDenied(SASL_REQUIRED))
+    elif isinstance(error, (NoAuthError, AuthFailedError)):
+        reply.fail(AccessDenied(f"ZooKeeper refused the request: {type(error).__name__}; check user and password"))
+    else:
+        reply.fail(error)
+
+
+def too_short(wanted: float, minimum: float) -> LimitExceeded:
+    """Return the error for a timeout that the servers do not allow."""
+    return LimitExceeded(
+        f"ZooKeeper keeps sessions for {minimum:g} s at least, and {wanted:g} s were asked for; choose a longer lease, "
+        "or a smaller minSessionTimeout of the servers"
+    )
+
+
+@final
+class Connection:
+    """A kazoo client and its session. It connects to other servers as long as the session lives.
+
+    ``client`` must not be started yet. ``report`` is that of :meth:`quorate.backends.service.Service.open`.
+    """
+
+    def __init__(self, client: Any, ttl: float, report: Callable[[str], None], shown: str) -> None:
+        self.opened: Final[Reply[None]] = Reply()
+        self.ended: Final[Reply[None]] = Reply()  # when the client stops using it
+        self.watchers: Final[set[Watcher]] = set()
+        self.is_over = False
+        self.id = 0
+        self.ttl = ttl
+        self._wanted = ttl
+        self._shown = shown
+        self._report = report
+        self._confirmed = 0.0  # when the last request with an answer of the leader was sent
+        self._renewing_since: float | None = None  # when the request was sent whose answer is missing
+        self._closed: Reply[None] | None = None
+        self.client: Final = client
+        self._handler: Final[Handler] = self.client.handler
+        self._invoke = self.client._connection._invoke
+        self.client._connection._invoke = self._introduce
+        self._read_response = self.client._connection._read_response
+        self.client._connection._read_response = self._read_answer
+        self._expand = self.client._connection._expand_client_hosts
+        self.client._connection._expand_client_hosts = self._resolve
+        self._authenticate = self.client._connection._authenticate_with_sasl
+        self.client._connection._authenticate_with_sasl = self._log_in
+        self._denial = "ZooKeeper refused the user or password"
+        self._heard = 0.0  # when the last answer arrived
+        self.client.add_listener(self._handle_state)
+        self.client.start_async()
+
+    @property
+    def trouble(self) -> str:
+        """Why there is no connection, for users."""
+        return self._handler.trouble
+
+    @property
+    def deadline(self) -> float:
+        """See :attr:`quorate.backends.service.Session.deadline`."""
+        return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+
+    def _introduce(self, timeout: float, request: Any, xid: int | None = None) -> Any:
+        """Send a request that starts a connection, and store the negotiated timeout, which kazoo does not provide."""
+        began = time.monotonic()
+        if self.id:
+            timeout /= 2  # leave time for another server before the session expires
+        try:
+            answer = self._invoke(timeout, request, xid)
+        except SessionClosedRequireSaslError as error:
+            self._denial = SASL_REQUIRED
+            raise AuthFailedError from error
+        except Exception as error:
+            self._handler.trouble = f"a server did not accept the connection: {error or type(error).__name__}"
+            raise
+        self._handler.trouble = ""
+        if isinstance(request, Connect) and answer[0].time_out > 0:
+            self.ttl = answer[0].time_out / 1000
+            self._confirmed = max(self._confirmed, began)
+        return answer
+
+    def _log_in(self, host: str, timeout: float) -> None:
+        """Log in by SASL. Raise only errors that kazoo handles."""
+        try:
+            self._authenticate(host, timeout)
+        except (AuthFailedError, SASLException, SessionClosedRequireSaslError) as error:
+            if self.id and isinstance(error.__cause__, ConnectionDropped):
+                raise error.__cause__ from None  # the same login has worked before, so try another server
+            reason = error.__cause__ or type(error).__name__
+            self._denial = f"the SASL login to ZooKeeper failed: {reason}; check the user and password, or the ticket"
+            raise AuthFailedError from error
+
+    def _read_answer(self, *arguments: Any) -> Any:
+        """Connect again when an answer is missing. kazoo raises RuntimeError, which would end its thread."""
+        self._heard = time.monotonic()
+        try:
+            return self._read_response(*arguments)
+        except RuntimeError as error:
+            raise ConnectionDropped(str(error)) from error
+
+    def _resolve(self) -> Any:
+        """Look up the addresses of the servers. Store the error if there are none, which kazoo only logs."""
+        addresses = self._expand()
+        if not addresses:
+            self._handler.trouble = "the names of the servers cannot be resolved"
+        return addresses
+
+    def _handle_state(self, state: str) -> None:
+        """Handle a new state of the connection, in its thread."""
+        self._handler.make_calls()
+        if self.is_over:
+            return
+        if state == KazooState.LOST:
+            self._end_lost_session()
+        elif not self.opened.done:
+            # kazoo reports the connection before it logs in. The first answer shows whether the server accepts it.
+            self.call("sync_async", "/").then(self._open)
+        else:
+            self._report("connected" if state == KazooState.CONNECTED else "suspended")
+            for watch in list(self.watchers):
+                watch.refresh()
+
+    def _open(self, answered: Reply[Any]) -> None:
+        if isinstance(answered.error, AccessDenied):
+            self.opened.fail(answered.error)
+            self.close()
+        elif answered.error is not None:
+            return  # the next connection tries again
+        elif self.ttl > self._wanted * 1.001:
+            self.opened.fail(too_short(self._wanted, self.ttl))
+            self.close()
+        else:
+            self.id = self.client._session_id & (1 << 63) - 1
+            self.opened.set(None)
+
+    def _end_lost_session(self) -> None:
+        denied = self.client.client_state == "AUTH_FAILED"
+        self.close()
+        self.opened.fail(AccessDenied(self._denial) if denied else SessionLost())
+        self._report("lost")
+
+    def close(self) -> Reply[None]:
+        """End the session and its watches."""
+        if self._closed is None:
+            self.is_over = True
+            self._closed = Reply()
+            self.ended.set(None)
+            # kazoo waits for its own thread, which may be the calling one.
+            threading.Thread(target=self._stop, name="quorate-zookeeper-close", daemon=True).start()
+        return self._closed
+
+    def _stop(self) -> None:
+        assert self._closed is not None, "close() was called"
+        try:
+            self.client.stop()
+            self.client.close()
+        except Exception as error:  # the connection did not end in time and will end with the process
+            _log.debug("a connection to ZooKeeper did not end: %s", error)
+        for watch in list(self.watchers):
+            watch.end()
+        self._handler.make_calls()
+        self._closed.set(None)
+
+    def renew(self) -> None:
+        """Renew the deadcommand. If a server does not answer, connect to another one while there is time."""
+        if self.is_over or not self.client.connected:
+            self._renewing_since = None
+            self._handler.make_calls()  # they were waiting for a connection
+        elif self._renewing_since is None:
+            self._renewing_since = time.monotonic()
+            self.call("sync_async", "/").then(self._renewed)
+        elif time.monotonic() - max(self._renewing_since, self._heard) > max(self.ttl * SILENCE_SHARE, SILENCE_SECONDS):
+            self._renewing_since = None
+            with contextlib.suppress(OSError, AttributeError):  # it is being closed
+                self.client._connection._socket.shutdown(socket.SHUT_RDWR)
+
+    def _renewed(self, answered: Reply[Any]) -> None:
+        self._renewing_since = None
+
+    def call(self, method: str, *arguments: Any, **options: Any) -> Reply[Any]:
+        """Send a request of kazoo."""
+        if self.is_over:
+            return failed(SessionLost("the ZooKeeper session is over", outcome=Indeterminate("it may have been done")))
+        if not self.client.connected:
+            return failed(NoQuorum(f"no server of {self._shown} can be reached"))
+        return self._sent(getattr(self.client, method)(*arguments, **options), method == "sync_async")
+
+    def write(self, request: Any) -> Reply[Any]:
+        """Send a write request without kazoo's slower methods."""
+        result = self._handler.async_result()
+        self.client._call(request, result)
+        return self._sent(result, True)
+
+    def describe_server(self) -> str:
+        """Wait for the answer to the command `srvr`. kazoo's own method leaks its socket if there is none."""
+        current = self.client._connection._socket
+        name = getattr(current, "server_hostname", "")
+        with contextlib.closing(self._handler.create_connection(current.getpeername()[:2], self.ttl, name)) as command:
+            command.settimeout(COMMAND_SECONDS)
+            command.sendall(b"srvr")
+            return str(command.recv(4096), errors="replace")
+
+    def _sent(self, result: Any, proves: bool) -> Reply[Any]:
+        sent = time.monotonic()
+        reply: Reply[Any] = Reply()
+
+        def settle(answered: Any) -> None:
+            if proves and answered.exception is None:
+                self._confirmed = max(self._confirmed, sent)
+            _settle(reply, answered, self.is_over)
+
+        result.rawlink(settle)
+        return reply
+
+    def soon(self, call: Callable[[], Any]) -> None:
+        """Make a call in the thread of the connection, which does all work of this session."""
+        if self.is_over or not self.client.connected or threading.get_ident() == self._handler.thread:
+            call()
+            return
+        self._handler.calls.append(call)
+        with contextlib.suppress(OSError, AttributeError):  # it is being closed
+            self.client._connection._write_sock.send(b"\0")
+
+    def run(self, flow: Flow[T]) -> Reply[T]:
+        """Run a flow without pauses in the thread of the connection."""
+        reply: Reply[T] = Reply()
+        self.soon(lambda: carry(flow, no_pause, reply))
+        return reply
+
+    def handle_event(self, event: WatchedEvent) -> None:
+        """Pass an event to all watches. kazoo registers one function only once for each node."""
+        for watch in list(self.watchers):
+            watch.handle_event(event)

@@ -1,0 +1,81 @@
+"""Reads, transactions and watches in one session of ZooKeeper.
+
+Revisions are ZooKeeper's transaction ids: `czxid` and `mzxid` of a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, final
+
+from quorate.backends.reply import Reply, failed
+from quorate.backends.service import Committed, Feed, Found, KeyRow, Write
+from quorate.backends.zookeeper.connection import Connection
+from quorate.backends.zookeeper.names import path_of
+from quorate.backends.zookeeper.namespace import Namespace
+from quorate.backends.zookeeper.scan import Scan, read_keys
+from quorate.backends.zookeeper.watch import ZooKeeperWatch
+from quorate.backends.zookeeper.writer import Writer
+from quorate.errors import LimitExceeded
+
+__all__ = ["REQUEST_BYTES", "ZooKeeperSession"]
+
+REQUEST_BYTES: Final = 1_000_000
+"""ZooKeeper closes the connection on a request above jute.maxbuffer, which is 1 MiB."""
+
+
+@final
+class ZooKeeperSession:
+    """See :class:`~quorate.backends.service.Session`. ``acl`` is that of :class:`Writer`."""
+
+    def __init__(self, connection: Connection, namespace: Namespace, acl: list[Any]) -> None:
+        self.id: Final = connection.id
+        self.soon: Final = connection.soon
+        self.close: Final = connection.close
+        self._connection = connection
+        self._namespace = namespace
+        self._writer = Writer(connection, namespace, acl)
+
+    @property
+    def ttl(self) -> float:
+        return self._connection.ttl  # each server negotiates it again
+
+    @property
+    def deadline(self) -> float:
+        return self._connection.deadline
+
+    def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
+        return self._connection.run(read_keys(self._connection, self._namespace, keys, fresh=fresh, stamped=stamped))
+
+    def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
+        return self._connection.run(Scan(self._connection, self._namespace, start, end).read(limit, fresh, keys_only))
+
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        return self._connection.run(Scan(self._connection, self._namespace, start, end).deletable(limit))
+
+    def commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+    ) -> Reply[Committed]:
+        size = sum(len(path_of(write.key)) + len(write.value or b"") + 100 for write in writes)
+        if size > REQUEST_BYTES:
+            return failed(
+                LimitExceeded(
+                    f"ZooKeeper takes {REQUEST_BYTES:,} bytes in one transaction, and this one has {size:,}; "
+                    "write less at once"
+                )
+            )
+        return self._connection.run(self._writer.commit(expected, writes, look))
+
+    def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
+        watch = ZooKeeperWatch(self._connection, self._namespace, start, end, feed)
+        self._connection.watchers.add(watch)
+        if self._connection.is_over:
+            watch.end()
+        else:
+            self.soon(watch.refresh)
+
+        def stop() -> None:
+            self._connection.watchers.discard(watch)
+            watch.stopped = True
+
+        return stop
