@@ -37,7 +37,11 @@ def shared_cluster(deployments: Deployments) -> Callable[[str], Cluster]:
 
 
 @pytest.fixture(
-    params=list(itertools.product(SERVICES, ["plain", "proxy", "prefix-user", "foreign-keys"])), ids="-".join
+    params=[
+        *itertools.product(SERVICES, ["plain", "proxy", "prefix-user", "foreign-keys"]),
+        ("consul-1.8", "proxy-user"),  # etcd's proxy cannot renew the leases of users; see test_etcd.py
+    ],
+    ids="-".join,
 )
 def service_url(request: pytest.FixtureRequest, deployments: Deployments) -> str:
     """The URL of each service in each set-up that allows writes, with a namespace that no other test uses."""

@@ -9,15 +9,18 @@ import base64
 import contextlib
 import itertools
 import json
+import socket
+import time
 import urllib.request
 from dataclasses import dataclass
 
 import pytest
 
-from backends.servers import Cluster, Unavailable
+from backends.servers import Cluster, Member, Unavailable
 from quorate.testing.torture.proxy import Network
 
 SERVICES = ("zookeeper-3.8", "etcd-3.6", "consul-1.8")
+SETUPS = ("plain", "proxy", "prefix-user", "proxy-user", "read-only", "foreign-keys")
 SETTINGS = {"consul-1.8": {"session_ttl_min": "1s"}, "etcd-3.6": {"heartbeat-interval": 50, "election-timeout": 600}}
 """Settings of the shared servers. They allow short sessions."""
 TOKEN = "6f1e4a3c-9d0b-4c0e-8f53-0a4f7f3d2b11"
@@ -71,6 +74,17 @@ def put_directly(cluster, key, value="theirs"):
             kazoo.create(f"/{key}", value.encode(), makepath=True)
 
 
+def delete_directly(cluster, directory):
+    """Delete all keys below a directory, as an operator does."""
+    if cluster.name.startswith("etcd"):
+        ask(cluster, "/v3/kv/deleterange", {"key": encoded(f"{directory}/"), "range_end": encoded(f"{directory}0")})
+    elif cluster.name.startswith("consul"):
+        ask(cluster, f"/v1/kv/{directory}/?recurse", method="DELETE")
+    else:
+        with kazoo_of(cluster) as kazoo:
+            kazoo.delete(f"/{directory}", recursive=True)
+
+
 @dataclass(frozen=True)
 class Deployment:
     """A namespace in a set-up. ``url`` is for the client under test, and ``writer_url`` for one that may write."""
@@ -111,36 +125,54 @@ class Deployments(contextlib.ExitStack):
                 ask(cluster, "/v3/auth/enable", {})
                 cluster.headers["Authorization"] = ask(cluster, "/v3/auth/authenticate", root)["token"]
             else:
-                acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
+                acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN, "agent": TOKEN}}
                 settings = {**SETTINGS[name], "acl": acl}
                 cluster = self.enter_context(cluster_of(name, settings=settings, headers={"X-Consul-Token": TOKEN}))
             self._secured[name] = cluster
         return self._secured[name]
 
-    def front(self, name):
+    def front(self, cluster):
         """Return the address of `etcd grpc-proxy`, of a client agent of Consul, or of a TCP proxy for ZooKeeper."""
-        if name not in self._fronts:
-            cluster = self.cluster(name)
-            if name.startswith("zookeeper"):
-                self._fronts[name] = self.enter_context(Network(1)).open("m0", 0, cluster.members[0].address)
+        if cluster not in self._fronts:
+            if cluster.name.startswith("zookeeper"):
+                self._fronts[cluster] = self.enter_context(Network(1)).open("m0", 0, cluster.members[0].address)
             else:
-                self._fronts[name] = cluster.add_front().address
-        return self._fronts[name]
+                self._fronts[cluster] = cluster.add_front().address
+        return self._fronts[cluster]
 
     def new(self, name, setup):
-        """Return a new namespace in the set-up plain, proxy, prefix-user, read-only or foreign-keys."""
+        """Return a new namespace in one of the SETUPS."""
         prefix = f"test-{next(_numbers)}"
-        if setup in ("prefix-user", "read-only"):
+        if setup in ("prefix-user", "proxy-user", "read-only"):
             cluster = self.secured(name)
             writer, reader = _limited_urls(cluster, prefix)
-            return Deployment(setup, cluster, prefix, reader if setup == "read-only" else writer, writer)
+            url = reader if setup == "read-only" else writer
+            if setup == "proxy-user":
+                # etcd's proxy opens all watches with the rights of its first user, so each user gets a new proxy.
+                front = _new_etcd_proxy(cluster) if name.startswith("etcd") else self.front(cluster)
+                url = url.replace(cluster.members[0].address, front)
+            return Deployment(setup, cluster, prefix, url, writer)
         cluster = self.cluster(name)
         url = direct = f"{cluster.url}/{prefix}/"
         if setup == "proxy":
-            url = f"{cluster.service.scheme}://{self.front(name)}/{prefix}/"
+            url = f"{cluster.service.scheme}://{self.front(cluster)}/{prefix}/"
         elif setup == "foreign-keys":
             _add_foreign_keys(cluster, prefix)
         return Deployment(setup, cluster, prefix, url, direct)
+
+
+def _new_etcd_proxy(cluster):
+    """Start a proxy and return its address. Its health check, which `add_front` awaits, fails if etcd has users."""
+    front = Member(cluster, len(cluster.members) + len(cluster.fronts))
+    cluster.fronts.append(front)
+    front.start()
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        with socket.socket() as probe:
+            if not probe.connect_ex(("127.0.0.1", front.ports[0])):
+                return front.address
+        assert time.monotonic() < deadline, front.last_words()
+        time.sleep(0.05)
 
 
 def _limited_urls(cluster, prefix):

@@ -1,4 +1,4 @@
-"""Behavior specific to etcd: compaction, a full database, logins and prefixes."""
+"""Behavior specific to etcd: compaction, a full database, logins, prefixes and its proxy."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.wire import Connection
 from quorate.backends.reply import failed
-from quorate.errors import AccessDenied, Compacted, Rejected
+from quorate.errors import AccessDenied, Compacted, LockLost, Rejected
 from quorate.testing.torture.proxy import CLIENT, Network
 from recipes.waiting import until
 
@@ -107,3 +107,35 @@ def test_lease_is_renewed_through_the_proxy(deployments):
         first = session.deadline
         until(lambda: session.deadline > first + 2.5, PATIENCE)
         assert lock.held
+
+
+@pytest.mark.slow
+def test_proxy_that_cannot_renew_the_lease_of_a_user_is_named(deployments, caplog):
+    """The proxy renews leases without the token of its client, and does not pass on the refusal."""
+    with connect(deployments.new(ETCD, "proxy-user").url) as client:
+        lock = client.lock("x", lease=4)
+        assert lock.acquire()
+        until(lambda: not lock.held, PATIENCE)
+        with pytest.raises(LockLost):
+            lock.release()
+        until(lambda: "grpc-proxy" in caplog.text, PATIENCE)
+    assert caplog.text.count("put the members' addresses in the URL") == 1
+
+
+@pytest.mark.slow
+def test_watch_that_the_proxy_drops_raises(deployments, monkeypatch):
+    """The proxy opens all watches with the token of the first one, and does not pass on the refusal."""
+    monkeypatch.setattr("quorate.backends.etcd.watch.CREATE_SECONDS", 0.5)
+    monkeypatch.setattr("quorate.backends.sessions.TTL_SECONDS", 5.0)
+    first, second = deployments.new(ETCD, "proxy-user"), deployments.new(ETCD, "prefix-user")
+    proxy = first.url.rpartition("@")[2].partition("/")[0]
+    with connect(first.url) as client, connect(first.writer_url) as writer, client.watch("key") as watch:
+        writer.put("key", b"first")
+        assert watch.next(PATIENCE).value == b"first"
+        writer.put("key", b"second")
+        assert watch.next(PATIENCE).value == b"second"
+        with (
+            connect(second.url.replace(second.cluster.members[0].address, proxy)) as other,
+            pytest.raises(AccessDenied, match="grpc-proxy"),
+        ):
+            other.watch("key").next(PATIENCE)

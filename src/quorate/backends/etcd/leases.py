@@ -5,6 +5,7 @@ If the member in use does not answer or has no leader, the keeper connects to an
 
 from __future__ import annotations
 
+import logging
 import math
 import queue
 import random
@@ -16,7 +17,7 @@ from typing import Any, Final, final
 from quorate.backends.etcd.channel import Channel
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.watch import WatchSet, WatchStream
-from quorate.backends.etcd.wire import Connection, message
+from quorate.backends.etcd.wire import PROXY_ADVICE, Connection, message
 from quorate.backends.reply import Reply
 from quorate.backends.service import Use
 from quorate.engine.slot import Slot
@@ -39,6 +40,8 @@ REFUSAL_SECONDS: Final = (1.0, 30.0)
 PROXY_SECONDS: Final = 0.5
 """The time by which `etcd grpc-proxy` may delay a renewal."""
 
+_log = logging.getLogger("quorate.backends")
+
 
 @final
 class Lease:
@@ -55,6 +58,7 @@ class Lease:
         self._confirmed = 0.0  # when the last acknowledged renewal was sent
         self._use = use
         self._sent: float | None = None  # when the unanswered renewal was sent
+        self._witness: Reply[Any] | None = None  # a read that was sent after that renewal
         self._next = 0.0  # when the next renewal is due
         self._closed: Reply[None] | None = None
 
@@ -70,6 +74,8 @@ class Lease:
             return self._next
         if (sent := self._sent) is not None:
             if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
+                if self._witness is not None and self._witness.done and self._witness.error is None:
+                    self._keeper.warn_of_proxy(connection)
                 connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
         elif self._use is Use.READING:
             # Without a lease, only a read shows whether the member still answers.
@@ -79,6 +85,8 @@ class Lease:
         elif self.id:
             self._sent = now
             connection.renew(self.id).then(lambda reply: self._renewed(reply, now))
+            is_in_doubt = connection.has_user and self._keeper.checks_renewals
+            self._witness = self._keeper.members.probe(connection) if is_in_doubt else None
         else:
             lease_id = random.getrandbits(62) | 1
             request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
@@ -124,6 +132,7 @@ class Lease:
         self._sent = None
         if reply.error is not None:
             return  # the keeper connects again
+        self._keeper.checks_renewals = False
         remaining = reply.wait()
         if remaining <= 0:
             self.lose()
@@ -153,6 +162,7 @@ class Keeper:
     def __init__(self, channel: Channel, members: Members, watches: WatchSet) -> None:
         self.members: Final = members
         self.min_ttl = 0.0  # see `Service.min_ttl`
+        self.checks_renewals = True  # until it is known whether the servers answer any
         self._channel = channel
         self._watches = watches
         self._refusal: QuorateError | None = None  # why the servers refused the last login
@@ -178,6 +188,16 @@ class Keeper:
         if self._starts.take():
             threading.Thread(target=self._keep, name="quorate-etcd", daemon=True).start()
         return lease
+
+    def warn_of_proxy(self, connection: Connection) -> None:
+        """Explain once why no lease can be renewed."""
+        if self.checks_renewals:
+            self.checks_renewals = False
+            _log.warning(
+                "etcd at %s answers reads, but does not renew leases, so locks and sessions expire. %s",
+                connection.address,
+                PROXY_ADVICE,
+            )
 
     def revoke(self, lease: Lease, ended: Reply[None]) -> None:
         """Revoke a lease now, or as soon as there is a connection."""
@@ -235,7 +255,7 @@ class Keeper:
                     time.sleep(PAUSE_SECONDS)
                 continue
             now = time.monotonic()
-            stream.check(now)
+            stream.check(now, self.members.probe)
             due = [lease.renew(connection, now) for lease in list(self._leases)]
             self._wait(min(due, default=now + 60.0) - now)
         if self._channel.connection is not None:

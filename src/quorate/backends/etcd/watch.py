@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.backends.etcd.channel import Channel
-from quorate.backends.etcd.wire import DELETED, Connection, message, range_request, row_of
+from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, Connection, message, range_request, row_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import Feed, KeyRow
 from quorate.engine.slot import Slot
@@ -25,6 +26,7 @@ class EtcdWatch:
 
     def __init__(self, channel: Channel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed) -> None:
         self.alive: Final = Slot(True)  # taken by the call that ends it
+        self.was_ignored = False  # whether a working server has left its latest request unconfirmed
         self._channel = channel
         self._watches = watches
         self._start = start
@@ -160,11 +162,22 @@ class WatchStream:
         """Cancel a watch that has ended."""
         self._connection.soon(lambda: self._cancel(watch))
 
-    def check(self, now: float) -> None:
-        """Give up the connection if a missing confirmation holds up all new watches."""
+    def check(self, now: float, probe: Callable[[Connection], Reply[Any]]) -> None:
+        """Give up the connection if a missing confirmation holds up all new watches. ``probe`` sends a read."""
         requested = self._requested
         if requested is not None and now - requested > CREATE_SECONDS:
-            self._connection.fail(f"etcd at {self._connection.address} does not confirm a watch")
+            probe(self._connection).then(lambda _: self._give_up(requested))
+
+    def _give_up(self, requested: float) -> None:
+        connection = self._connection
+        if connection.why or self._requested != requested:
+            return
+        # The server answers reads. A new login may help once, if the token of the stream has expired.
+        watch = next(iter(self._unconfirmed))
+        if watch.was_ignored and connection.has_user:
+            watch.end(AccessDenied(f"etcd at {connection.address} answers reads, but ignores a watch. {PROXY_ADVICE}"))
+        watch.was_ignored = True
+        connection.fail(f"etcd at {connection.address} does not confirm a watch")
 
     def _add(self, watch: EtcdWatch) -> None:
         if watch not in self._ids and not self._connection.why:
@@ -189,6 +202,7 @@ class WatchStream:
         if response.created and self._unconfirmed and (watch is None or response.canceled):
             watch = next(iter(self._unconfirmed))
             del self._unconfirmed[watch]
+            watch.was_ignored = False
             if not response.canceled:
                 self._watches[response.watch_id], self._ids[watch] = watch, response.watch_id
             self._requested = None

@@ -31,7 +31,7 @@ try:
 except ImportError as error:
     raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
-__all__ = ["CREATE", "DELETED", "MOD", "Connection", "message", "range_request", "row_of"]
+__all__ = ["CREATE", "DELETED", "MOD", "PROXY_ADVICE", "Connection", "message", "range_request", "row_of"]
 
 # The messages and fields of etcd's rpc.proto and kv.proto that this package uses.
 
@@ -132,6 +132,8 @@ def range_request(start: bytes, end: bytes, **options: Any) -> Any:
 UNSENT: Final = ("no leader", "raft proposal dropped")
 """Parts of etcd's messages for requests that it refused before it proposed them."""
 DENIED: Final = ("invalid user ID or password", "user name is empty", "permission denied")
+PROXY_ADVICE: Final = "`etcd grpc-proxy` does that to clients with a user; put the members' addresses in the URL"
+"""The proxy renews leases without a token, and opens all watches with that of its first client. It drops refusals."""
 PERMISSION_DENIED: Final = 7
 UNAUTHENTICATED: Final = 16
 REFUSALS: Final = (3, 9, 11, 12)  # INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED
@@ -172,6 +174,7 @@ class Connection:
     def __init__(self, host: str, port: int, context: ssl.SSLContext | None, on_failure: Callable[[], None]) -> None:
         self.address: Final = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.version = ""
+        self.has_user = False
         self.why = ""  # the reason for which it failed, or empty
         self._on_failure = on_failure
         self._line = http2.Connection(host, port, context, [(b"hasleader", b"true")], self.fail)
@@ -179,6 +182,7 @@ class Connection:
     def log_in(self, token: str) -> None:
         """Send a token with all later requests."""
         self._line.add_header(b"token", token.encode())
+        self.has_user = True
 
     def soon(self, call: Callable[[], Any]) -> None:
         """Call in the thread of the connection, or in the current thread if the connection has ended."""
