@@ -7,13 +7,11 @@ import itertools
 import pytest
 
 import quorate
-from backends.setups import PATIENCE, SERVICES, cluster_of
+from backends.setups import PATIENCE, SERVICES, SETUPS, cluster_of, delete_directly
 from quorate.client.flow import run
-from quorate.errors import AccessDenied, LimitExceeded, Rejected
+from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, LockLost, Rejected
 from quorate.store.views import EventKind
 from recipes.waiting import ThreadCall, until
-
-SETUPS = ("plain", "proxy", "prefix-user", "read-only", "foreign-keys")
 
 
 def connect(url):
@@ -106,6 +104,30 @@ def test_new_watch_of_an_absent_key_ignores_its_neighbors(plain_url, monkeypatch
         with client.watch("key") as watch:
             client.put("key", b"value")
             assert watch.next(PATIENCE).kind is EventKind.PUT
+
+
+@pytest.mark.parametrize("service", SERVICES)
+def test_client_recovers_after_an_operator_empties_its_prefix(deployments, service):
+    deployment = deployments.new(service, "plain")
+    with connect(deployment.url) as client:
+        client.increment("count")
+        delete_directly(deployment.cluster, deployment.prefix)
+        with pytest.raises(Indeterminate, match="session was lost"):
+            client.increment("count")
+        assert client.increment("count") == 1
+
+
+@pytest.mark.parametrize("service", SERVICES)
+def test_release_frees_the_lock_after_the_sessions_mark_is_gone(deployments, service):
+    deployment = deployments.new(service, "plain")
+    with connect(deployment.url) as client, connect(deployment.url) as other:
+        lock = client.lock("x")
+        assert lock.acquire()
+        delete_directly(deployment.cluster, f"{deployment.prefix}/.quorate/backend/sessions")
+        with pytest.raises(LockLost):
+            lock.release()
+        with other.lock("x", timeout=PATIENCE) as successor:
+            assert successor.held
 
 
 def test_queue(service_url):

@@ -135,6 +135,7 @@ class Permits:
             return _result(Status.OK, done.revision, place.row.create_revision)
         revocation = yield from self._revocation(command.acquisition, until)
         if not revocation.exists:
+            yield from self._transactions.check_mark(until)  # the entry may still exist, and then the session must end
             return _result(Status.NOT_HELD)
         yield from self._transactions.commit([], [_deletion(revocation)], until)
         return _result(Status.REVOKED_BY_FORCE, number=place.row.create_revision, body=revocation.value)

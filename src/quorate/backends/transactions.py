@@ -19,6 +19,9 @@ from quorate.errors import Indeterminate, NoQuorum, NotHappened, SessionLost
 
 __all__ = ["Transactions"]
 
+CONFLICTS_PER_CHECK: Final = 8
+"""After this many refused transactions in a row, the session checks whether its own mark is the reason."""
+
 
 @final
 class Transactions:
@@ -34,6 +37,7 @@ class Transactions:
         self._mark = KeyRow(mark or b"")
         self._description = b"%d %s" % (session.ttl * 1000, label.encode())
         self._number = 0  # of the latest transaction
+        self._conflicts = 0  # refused transactions since the last committed one
 
     def get(self, keys: Sequence[bytes], until: float, *, fresh: bool = False, stamped: bool = True) -> Flow[Found]:
         """Read rows. A transaction can expect them if they are ``stamped``."""
@@ -116,12 +120,21 @@ class Transactions:
                     raise NoQuorum(f"the service could not be reached in time: {error}") from error
             else:
                 if done.revision:
-                    self._mark = done.rows[-1]
+                    self._mark, self._conflicts = done.rows[-1], 0
                     return Committed(done.revision, done.rows[:-1], done.seen)
-                if not expected:  # only the mark was expected, and only the end of the session deletes it
+                if not expected:  # only the mark was expected
                     raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
+                self._conflicts += 1
+                if self._conflicts % CONFLICTS_PER_CHECK == 0:
+                    yield from self.check_mark(until)
                 return done
             yield Pause(RETRY_SECONDS)
+
+    def check_mark(self, until: float) -> Flow[None]:
+        """Raise SessionLost if the mark was deleted or restored from a backup. No transaction could succeed again."""
+        (mark,) = (yield from self.get([self._mark.key], until, fresh=True, stamped=False)).rows
+        if mark.value != self._mark.value:
+            raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
 
     def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
         """Return the result of a transaction that its mark has shown to be committed."""
