@@ -1,4 +1,4 @@
-"""Behavior specific to Consul: sessions that end early, and the names of keys."""
+"""Behavior specific to Consul: sessions that end early, restored snapshots, and the names of keys."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import http.server
 import re
 import threading
 import time
+import urllib.request
 from urllib.parse import unquote
 
 import pytest
 
 import quorate
 from backends.endings import end_from_outside
-from backends.setups import PATIENCE, ask, put_directly
+from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate import op
-from quorate.errors import LockLost, NotHappened
+from quorate.errors import Compacted, LockLost, NotHappened
 from quorate.store import commands
 from quorate.store.views import PermitKind
 from recipes.waiting import ThreadCall, until
@@ -186,6 +187,67 @@ def test_reserved_key_is_explained(client, other):
         next_session._client_session.submit(
             op.put("slot", b"").command(client._core.prefix, session=1, owned=True), PATIENCE
         ).wait()
+
+
+# Restored snapshots
+
+
+@pytest.fixture
+def restorable(monkeypatch):
+    monkeypatch.setattr("quorate.backends.consul.watch.WATCH_SECONDS", 10)  # for a restore between two queries
+    with cluster_of(CONSUL) as cluster:
+        yield cluster
+
+
+def snapshot(cluster, saved=None):
+    """Save a snapshot, or restore one."""
+    url, method = f"http://{cluster.members[0].address}/v1/snapshot", "GET" if saved is None else "PUT"
+    with urllib.request.urlopen(urllib.request.Request(url, saved, method=method), timeout=PATIENCE) as response:
+        return response.read()
+
+
+@pytest.mark.parametrize("key", ["rate", pytest.param("new", marks=pytest.mark.slow)])
+def test_watch_from_before_a_restore_raises_compacted(restorable, key):
+    with connect(restorable.url) as client, connect(restorable.url) as writer:
+        client.put("config/rate", b"1")
+        saved = snapshot(restorable)
+        watches = [client.watch("config/", prefix=True), client.watch(f"config/{key}")]
+        with client.mapping("config/") as settings:
+            client.put(f"config/{key}", b"2")
+            assert [watch.next(PATIENCE).value for watch in watches] == [b"2", b"2"]
+            until(lambda: settings.get(key) == 2, PATIENCE)
+            snapshot(restorable, saved)
+            until(lambda: settings.value == {"rate": 1}, PATIENCE)
+            for watch in watches:
+                with pytest.raises(Compacted):
+                    watch.next(PATIENCE)
+            with client.watch("config/", prefix=True, revision=client.range(prefix="config/").revision) as watch:
+                revision = writer.put("config/rate", b"3")
+                assert watch.next(PATIENCE).revision == revision
+            until(lambda: settings.value == {"rate": 3}, PATIENCE)
+
+
+@pytest.mark.slow
+def test_range_whose_index_went_back_can_be_watched_from_a_new_read(restorable):
+    """The index also goes back when Consul forgets a deletion, after 15 minutes."""
+    with connect(restorable.url) as client, connect(restorable.url) as writer:
+        client.put("config/rate", b"1")
+        saved = snapshot(restorable)
+        client.put("config/gone", b"")
+        client.delete("config/gone")
+        client.watch("config/", prefix=True)
+        snapshot(restorable, saved)
+
+        def can_watch():
+            with contextlib.suppress(Compacted):
+                return not client.watch("config/", prefix=True, revision=client.range(prefix="config/").revision).next(
+                    0.1
+                )
+
+        until(can_watch, PATIENCE)
+        with client.watch("config/", prefix=True, revision=client.range(prefix="config/").revision) as watch:
+            writer.put("config/rate", b"2")
+            assert watch.next(PATIENCE).value == b"2"
 
 
 # Names

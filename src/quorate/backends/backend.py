@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, final
 
+from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link
 from quorate.backends.reads import Reads
@@ -36,7 +37,7 @@ class ServiceBackend:
     """
 
     def __init__(self, connect: Callable[[], Service], root: bytes, shown: str, label: str) -> None:
-        layout = Layout(root)
+        layout, floor = Layout(root), Floor()
         self._process = os.getpid()
         self._closes = Slot(True)  # taken by the first call of close()
         self._link = link = Link(connect, shown)
@@ -51,7 +52,7 @@ class ServiceBackend:
         self.on_session_event = sessions.listeners.on_session_event
         self.on_state = sessions.listeners.on_state
 
-        reads = Reads(link, layout, sessions)
+        reads = Reads(link, layout, sessions, floor)
         self.get = reads.get
         self.range = reads.range
         self.count = reads.count
@@ -64,7 +65,7 @@ class ServiceBackend:
         self.write = writes.write
         self.write_many = writes.write_many
 
-        self._watches = Watches(link, layout, sessions)
+        self._watches = Watches(link, layout, sessions, floor)
         self.events = self._watches.events
 
         # Start the thread now. A signal handler that interrupted its start would wait forever for its own requests.

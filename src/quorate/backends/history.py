@@ -25,7 +25,7 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["Change", "Mirror", "key_events", "permit_events"]
+__all__ = ["Change", "Floor", "Mirror", "key_events", "permit_events"]
 
 EVENTS_MAX: Final = 10_000
 """The most events that a mirror keeps."""
@@ -67,10 +67,22 @@ def permit_events(name: bytes) -> MakeEvents:
 
 
 @final
+class Floor:
+    """The lowest revision that a client reports for a read. It is 0 until the revisions of the service go back.
+
+    Mirrors then raise it above the revisions from before, so that they can tell old requests from those of a new read.
+    """
+
+    def __init__(self) -> None:
+        self.revision = 0
+
+
+@final
 class Mirror:
     """Follows a range; see :class:`~quorate.backends.service.Feed`. Methods may be called from any thread.
 
-    With ``every_change``, changes that the service has skipped count as gone.
+    With ``every_change``, changes that the service has skipped count as gone. With a ``floor``, so do all changes
+    before the service went back to an earlier state.
     """
 
     def __init__(
@@ -82,8 +94,10 @@ class Mirror:
         hidden: bytes = b"\xff",
         *,
         every_change: bool = False,
+        floor: Floor | None = None,
     ) -> None:
         self._every_change = every_change
+        self._floor = floor
         self._error: QuorateError | None = None  # why the watch has ended
         self.asked_at = time.monotonic()
         self.has_ended = False
@@ -92,6 +106,7 @@ class Mirror:
         self._hidden = hidden  # the prefix of hidden keys
         self._turn = Turn()
         self._after = after  # the revision of the first request
+        self._highest_after = after  # of all requests
         self._rows: dict[bytes, KeyRow] = {}
         self._revision = 0  # the revision of the state, or 0 before the first one
         self._since = 0  # all changes after this revision are known
@@ -104,6 +119,7 @@ class Mirror:
         reply = _EventsRequest(self, after, timeout)
         with self._turn.taken():
             self.asked_at = time.monotonic()
+            self._highest_after = max(self._highest_after, after)
             events = self._events_after(after)
             if events is not None:
                 reply.set(events)
@@ -135,6 +151,8 @@ class Mirror:
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
             if not self._revision:
                 self._begin(state, min(since, revision))
+            elif self._floor is not None and self._has_gone_back(self._floor, state, revision):
+                self._since = revision = self._floor.revision
             elif not self._every_change:
                 self._record(self._rows, state, revision)
             elif not self._is_unchanged(state, self._revision):
@@ -142,6 +160,16 @@ class Mirror:
             self._rows, self._revision = state, max(revision, self._revision)
             self._answer()
         self.ready.set(None)
+
+    def _has_gone_back(self, floor: Floor, state: dict[bytes, KeyRow], revision: int) -> bool:
+        """Return whether a state has changes that requests would overlook, and raise the floor as necessary."""
+        known = max(self._revision, floor.revision)
+        if any(event.revision <= known for event in key_events(self._rows, state, revision)):
+            floor.revision = max(floor.revision, self._revision + 1, self._highest_after + 1)
+            return True
+        if revision < self._since:  # nothing has changed, but a new read would seem too old for this mirror
+            floor.revision = max(floor.revision, self._since)
+        return False
 
     def _begin(self, state: dict[bytes, KeyRow], since: int) -> None:
         self._since = since

@@ -6,6 +6,7 @@ from typing import final
 
 from quorate.backends.command import key_value
 from quorate.backends.entries import entries_of, is_entry, permit_of
+from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link
 from quorate.backends.service import Found
@@ -23,10 +24,11 @@ __all__ = ["Reads"]
 class Reads:
     """The reads of :class:`quorate.client.backend.Backend`."""
 
-    def __init__(self, link: Link, layout: Layout, sessions: Sessions) -> None:
+    def __init__(self, link: Link, layout: Layout, sessions: Sessions, floor: Floor) -> None:
         self._link = link
         self._layout = layout
         self._read = sessions.read
+        self._floor = floor
 
     def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
         (row,) = (yield from self._read(lambda session: session.get([key], fresh=not local), timeout)).rows
@@ -37,8 +39,9 @@ class Reads:
     ) -> Flow[Rows]:
         if not keys_only and (page := self._link.service.page_rows):
             limit = min(limit or page, page)
+        floor = self._floor.revision  # first, because the answer may be from before a later restore
         found = yield from self._range(start, end, limit, local, timeout, keys_only)
-        return Rows([key_value(row) for row in found.rows], found.more, found.revision)
+        return Rows([key_value(row) for row in found.rows], found.more, max(found.revision, floor))
 
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
         return len((yield from self._range(start, end, 0, local, timeout, keys_only=True)).rows)
@@ -52,7 +55,8 @@ class Reads:
         return self._layout.visible(read, start, end, limit)
 
     def barrier(self, timeout: float) -> Flow[int]:
-        return (yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision
+        floor = self._floor.revision
+        return max((yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision, floor)
 
     def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
         key = self._layout.mark(session)

@@ -220,6 +220,8 @@ class MarkingSession(Protocol):
 class Service(Protocol):
     """One of the services, with its addresses and credentials."""
 
+    revisions_go_back: bool
+    """A restored snapshot lowers the revisions of keys, and a watch just continues with that state."""
     reads_in_session: bool
     """Reads need a session of the service, and use the shared one instead of one for ``Use.READING``."""
     page_rows: int

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
-from quorate.backends.history import Mirror, key_events, permit_events
+from quorate.backends.history import Floor, Mirror, key_events, permit_events
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link, weakly
 from quorate.backends.reply import settled
@@ -37,10 +37,11 @@ class _Target(NamedTuple):
 class Watches:
     """The watches of :class:`quorate.client.backend.Backend`."""
 
-    def __init__(self, link: Link, layout: Layout, sessions: Sessions) -> None:
+    def __init__(self, link: Link, layout: Layout, sessions: Sessions, floor: Floor) -> None:
         self._link = link
         self._layout = layout
         self._read = sessions.read
+        self._floor = floor if link.service.revisions_go_back else None
         self._turn = Turn()  # held while a watch is started
         self.reset()
 
@@ -76,10 +77,12 @@ class Watches:
                 return mirror
             if is_permit:
                 start, end = self._layout.directory(target.start)
-                mirror = Mirror(start, end, permit_events(target.start), after)
+                mirror = Mirror(start, end, permit_events(target.start), after, floor=self._floor)
             else:
                 every_change = self._link.service.capabilities.watch == "every"
-                mirror = Mirror(start, end, key_events, after, self._layout.own, every_change=every_change)
+                mirror = Mirror(
+                    start, end, key_events, after, self._layout.own, every_change=every_change, floor=self._floor
+                )
             stop = session.watch(start, end, after, mirror)
             if not self._mirrors:
                 self._link.at(time.monotonic() + IDLE_SECONDS, weakly(self._stop_idle))

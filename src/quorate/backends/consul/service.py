@@ -36,6 +36,7 @@ class Consul:
     """See :class:`~quorate.backends.service.Service`."""
 
     capabilities = CAPABILITIES
+    revisions_go_back = True
     reads_in_session = False
     page_rows = 0
 

@@ -42,23 +42,29 @@ class ConsulWatch:
 
     def _follow(self) -> None:
         name, query = request_of(self._start, self._end)
-        index = 0
+        reported = 0  # the index of the state that the feed has
+        index = 0  # 0 does not block
         while self._alive:
             is_strict = self._agents.is_strict
             path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
+            timeout_at = time.monotonic() + WATCH_SECONDS
             try:
                 answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
             except (NoQuorum, Indeterminate):
+                index = 0
                 time.sleep(PAUSE_SECONDS)
                 continue
             except QuorateError as error:
                 if is_strict or not self._agents.learn_strictness(error):
                     self.end(error)
                 continue
-            if self._alive and answer.revision != index:
+            if self._alive and answer.revision != reported:
                 self._feed.reset(rows_of(answer.body or (), self._start, self._end), answer.revision, answer.revision)
-            # The index restarts when the servers are restored from a backup.
-            index = answer.revision if answer.revision >= index else 0
+            # A restored snapshot ends the query early, with the old state. A query for that index would then block,
+            # although the restored state has a lower one.
+            is_cut_short = answer.revision == index and time.monotonic() < timeout_at
+            reported = answer.revision
+            index = 0 if is_cut_short else reported
         self._connection.close()
 
     def interrupt(self) -> None:

@@ -34,6 +34,7 @@ class Etcd:
     """See :class:`~quorate.backends.service.Service`."""
 
     capabilities = CAPABILITIES
+    revisions_go_back = False
     reads_in_session = False
     page_rows = 0
 

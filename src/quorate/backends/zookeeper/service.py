@@ -74,6 +74,7 @@ class ZooKeeper:
     """See :class:`~quorate.backends.service.Service`."""
 
     capabilities = CAPABILITIES
+    revisions_go_back = False
     reads_in_session = True
     page_rows = PAGE_ROWS
 
