@@ -125,16 +125,18 @@ def test_watch_of_all_services_sees_one_without_checks(consul: Consul, client: q
     with client.services.watch() as watch:
         for port in (80, 81):
             consul.ask("PUT", "agent/service/register", {"Name": name, "Port": port})
-            until(lambda port=port: quorate.Instance(name, "127.0.0.1", port) in (watch.next() or ()))
+            assert until(lambda port=port: quorate.Instance(name, "127.0.0.1", port) in (watch.next() or ()))
 
 
 def test_own_check_decides_what_dns_returns(consul: Consul, client: quorate.Client, name: str) -> None:
-    is_well = False
-    with client.services.register(name, "127.0.0.5", 80, check=CallCheck(lambda: is_well, interval=0.05)) as registered:
+    is_healthy = False
+    with client.services.register(
+        name, "127.0.0.5", 80, check=CallCheck(lambda: is_healthy, interval=0.05)
+    ) as registered:
         assert not consul.resolves(name, "127.0.0.5")
-        is_well = True
+        is_healthy = True
         until(lambda: consul.resolves(name, "127.0.0.5"))
-        is_well = False
+        is_healthy = False
         until(lambda: states(client, name) == [("failing", registered.instance.reason)])
 
 
@@ -153,13 +155,15 @@ def test_only_the_instance_of_a_killed_process_expires(
     client.services.register(name, "127.0.0.6", 80, ttl=2)
     with Command("services", "register", name, "127.0.0.5:80", "--no-check", cwd=tmp_path, QUORATE_URL=consul.url):
         until(lambda: consul.resolves(name, "127.0.0.5"))
-    until(lambda: states(client, name) == [("passing", "")] and not consul.resolves(name, "127.0.0.5"))
+    assert until(lambda: states(client, name) == [("passing", "")] and not consul.resolves(name, "127.0.0.5"))
 
 
 def test_instance_that_the_agent_forgot_is_registered_again(consul: Consul, client: quorate.Client, name: str) -> None:
     with client.services.register(name, "127.0.0.5", 80, ttl=1):
-        consul.ask("PUT", f"agent/service/deregister/{consul.listed(name)[0]['ID']}")
+        [registered] = consul.listed(name)
+        consul.ask("PUT", f"agent/service/deregister/{registered['ID']}")
         until(lambda: consul.resolves(name, "127.0.0.5"))
+        assert [service["ID"] for service in consul.listed(name)] == [registered["ID"]]
 
 
 def test_invalid_metadata_leaves_the_registration_as_it_was(client: quorate.Client, name: str) -> None:

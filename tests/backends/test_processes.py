@@ -22,7 +22,7 @@ def run(program: str, *arguments: str) -> str:
 
 
 def test_forked_worker_continues_with_the_settings_of_its_parent(plain_url: str) -> None:
-    run(FORKED, plain_url)
+    assert run(FORKED, plain_url) == ""  # the program has the checks, and fails if one does
 
 
 def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:

@@ -134,8 +134,8 @@ def test_dropped_client_ends_its_threads_and_sessions(plain_url: str) -> None:
         client.put("k", b"")
         before = threading.active_count()
         use()
-        until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
-        until(lambda: not client.group("workers").members(), 60)  # Consul needs up to 20 s
+        assert until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
+        assert until(lambda: not client.group("workers").members(), 60)  # Consul needs up to 20 s
 
 
 def test_threads_end_when_a_service_with_open_sessions_is_closed(plain_url: str) -> None:

@@ -111,9 +111,9 @@ class _Reader:
         self._at = 0
 
     def numbers(self, form: struct.Struct) -> tuple[int, ...]:
-        found = form.unpack_from(self._data, self._at)
+        numbers = form.unpack_from(self._data, self._at)
         self._at += form.size
-        return found
+        return numbers
 
     def number(self, size: int) -> int:
         self._at += size
@@ -217,9 +217,9 @@ def row_bytes(row: KeyRow) -> bytes:
 
 def key_value(row: KeyRow) -> KeyValue:
     """Convert a row for clients."""
-    found = _store.decode_key(struct.pack("<QB", row.mod_revision, 1) + row_bytes(row))[1]
-    assert found is not None, "it was encoded as present"
-    return found
+    decoded = _store.decode_key(struct.pack("<QB", row.mod_revision, 1) + row_bytes(row))[1]
+    assert decoded is not None, "it was encoded as present"
+    return decoded
 
 
 def body_of(operation: Operation, result: object) -> bytes:

@@ -34,9 +34,7 @@ class Plan:
     status: Status = Status.OK
     flags: ResultFlag = field(default=ResultFlag(0))
     number: int = 0
-    parts: list[tuple[Operation, object]] = field(
-        default_factory=list
-    )  # the operations of a transaction, with their results
+    parts: list[tuple[Operation, object]] = field(default_factory=list)  # of a transaction, with their results
     expected: list[KeyRow] = field(default_factory=list)
     writes: list[Write] = field(default_factory=list)
 
@@ -158,8 +156,8 @@ def _number(row: KeyRow) -> int | None:
     digits = row.value.removeprefix(b"-")
     if not digits.isdigit() or len(digits) > 19:
         return None
-    found = int(row.value)
-    return found if -INT64_END <= found < INT64_END else None
+    number = int(row.value)
+    return number if -INT64_END <= number < INT64_END else None
 
 
 def holds(compare: Compare, row: KeyRow) -> bool:

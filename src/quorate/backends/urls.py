@@ -67,11 +67,11 @@ class ServiceUrl:
             raise ConfigError(f"{self.shown}: {name} is {' or '.join(choices)}, not {text!r}")
         return text and text.lower()
 
-    def switch(self, name: str, usual: bool) -> bool:
-        """Return an option that is yes or no. ``usual`` is the default."""
+    def switch(self, name: str, default: bool) -> bool:
+        """Return an option that is yes or no."""
         text = self.options.get(name)
         if text is None:
-            return usual
+            return default
         if text.lower() not in WORDS:
             raise ConfigError(f"{self.shown}: {name} is yes or no, not {text!r}")
         return WORDS[text.lower()]
@@ -83,12 +83,12 @@ class ServiceUrl:
         if text is None:
             return None
         try:
-            found = float(text)
+            seconds = float(text)
         except ValueError:
-            found = -1.0
-        if not 0 < found < 1e9:
+            seconds = -1.0
+        if not 0 < seconds < 1e9:
             raise ConfigError(f"{self.shown}: timeout is a number of seconds above 0, not {text!r}")
-        return found
+        return seconds
 
 
 def is_service_url(url: str | None, *, environ: Mapping[str, str] | None = None) -> bool:
@@ -159,22 +159,26 @@ def _namespace(scheme: str, path: str, option: str, where: str) -> str:
     return f"{name}/" if name else ""
 
 
-def _hosts(text: str, usual: int, where: str, form: str) -> tuple[tuple[str, int], ...]:
-    found: dict[tuple[str, int], None] = {}
-    for each in text.split(","):
-        match = re.fullmatch(r"(\[[0-9a-fA-F:.%]+\]|[^\s:\[\]]+)(?::(\d*))?", each.strip())
+def _hosts(text: str, default: int, where: str, form: str) -> tuple[tuple[str, int], ...]:
+    hosts: dict[tuple[str, int], None] = {}
+    for address in text.split(","):
+        match = re.fullmatch(r"(\[[0-9a-fA-F:.%]+\]|[^\s:\[\]]+)(?::(\d*))?", address.strip())
         if match is None:
-            what = "an empty address" if not each.strip() else f"the address {each.strip()!r}, which is not host:port"
-            raise ConfigError(f"{where} has {what}; write {form}")
+            problem = (
+                "an empty address"
+                if not address.strip()
+                else f"the address {address.strip()!r}, which is not host:port"
+            )
+            raise ConfigError(f"{where} has {problem}; write {form}")
         if match[2] == "":
-            raise ConfigError(f"{where} has a colon without a port in {each.strip()!r}; write {form}")
-        port = usual if match[2] is None else int(match[2])
+            raise ConfigError(f"{where} has a colon without a port in {address.strip()!r}; write {form}")
+        port = default if match[2] is None else int(match[2])
         if not 0 < port < 65536:
             raise ConfigError(f"{where} has the port {port}; a port is a number from 1 to 65535")
-        found[match[1].strip("[]"), port] = None
-    if len(found) > HOSTS_MAX:
+        hosts[match[1].strip("[]"), port] = None
+    if len(hosts) > HOSTS_MAX:
         raise ConfigError(f"{where} has more than {HOSTS_MAX} addresses; name a few servers")
-    return tuple(found)
+    return tuple(hosts)
 
 
 def _options(query: str, known: tuple[str, ...], where: str) -> dict[str, str]:
