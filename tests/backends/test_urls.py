@@ -30,6 +30,11 @@ def test_errors_never_show_a_password(start):
         assert "YYY" not in shown
 
 
+@pytest.mark.parametrize("url", ["consul://secret@host", "consul://:secret@host", "etcd://anna:secret@host"])
+def test_parsed_url_does_not_show_its_secret(url):
+    assert "secret" not in repr(parse_service_url(url))
+
+
 def test_password_with_a_slash_gets_advice():
     with pytest.raises(ConfigError, match="write '/' as %2F"):
         parse_service_url("etcd://anna:a/b@host")

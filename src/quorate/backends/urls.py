@@ -40,7 +40,7 @@ class ServiceUrl:
     hosts: tuple[tuple[str, int], ...]
     namespace: str = ""
     """The prefix of every key. It is empty or ends with a slash."""
-    user: str | None = None
+    user: str | None = field(default=None, repr=False)  # for Consul, it may be the token
     password: str | None = field(default=None, repr=False)
     options: Mapping[str, str] = field(default_factory=dict)
 
