@@ -17,24 +17,24 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, final
 
-from quorate.backends.permits import entries_of, events_between
+from quorate.backends.entries import entries_of, events_between
 from quorate.backends.reply import Reply
-from quorate.backends.service import Row
+from quorate.backends.service import KeyRow
 from quorate.client.backend import Events
 from quorate.engine.slot import Turn
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["Change", "Mirror", "key_events", "permit_events"]
+__all__ = ["Change", "Floor", "Mirror", "key_events", "permit_events"]
 
-EVENTS_MOST: Final = 10_000
+EVENTS_MAX: Final = 10_000
 """The most events that a mirror keeps."""
 
-MakeEvents = Callable[[dict[bytes, Row], dict[bytes, Row], int], list[WatchEvent]]
+MakeEvents = Callable[[dict[bytes, KeyRow], dict[bytes, KeyRow], int], list[WatchEvent]]
 """Returns the events between two states. The last argument is the revision of the second state."""
 
 
-def key_events(before: dict[bytes, Row], after: dict[bytes, Row], revision: int) -> list[WatchEvent]:
+def key_events(before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision: int) -> list[WatchEvent]:
     """Return the puts and deletions between two states, in the order of their revisions."""
     events = []
     for key, row in before.items():
@@ -55,7 +55,7 @@ def key_events(before: dict[bytes, Row], after: dict[bytes, Row], revision: int)
     ]
 
 
-def _event(kind: EventKind, row: Row, revision: int) -> WatchEvent:
+def _event(kind: EventKind, row: KeyRow, revision: int) -> WatchEvent:
     return WatchEvent(revision, kind, row.key, row.value, row.version, row.session, 0, 0, True)
 
 
@@ -67,10 +67,22 @@ def permit_events(name: bytes) -> MakeEvents:
 
 
 @final
+class Floor:
+    """The lowest revision that a client reports for a read. It is 0 until the revisions of the service go back.
+
+    Mirrors then raise it above the revisions from before, so that they can tell old requests from those of a new read.
+    """
+
+    def __init__(self) -> None:
+        self.revision = 0
+
+
+@final
 class Mirror:
     """Follows a range; see :class:`~quorate.backends.service.Feed`. Methods may be called from any thread.
 
-    With ``every_change``, changes that the service has skipped count as gone.
+    With ``every_change``, changes that the service has skipped count as gone. With a ``floor``, so do all changes
+    before the service went back to an earlier state.
     """
 
     def __init__(
@@ -82,17 +94,20 @@ class Mirror:
         hidden: bytes = b"\xff",
         *,
         every_change: bool = False,
+        floor: Floor | None = None,
     ) -> None:
         self._every_change = every_change
+        self._floor = floor
         self._error: QuorateError | None = None  # why the watch has ended
-        self.asked = time.monotonic()
-        self.over = False
+        self.asked_at = time.monotonic()
+        self.has_ended = False
         self._key = start if end == start + b"\0" else None
         self._make_events = make_events
         self._hidden = hidden  # the prefix of hidden keys
         self._turn = Turn()
         self._after = after  # the revision of the first request
-        self._rows: dict[bytes, Row] = {}
+        self._highest_after = after  # of all requests
+        self._rows: dict[bytes, KeyRow] = {}
         self._revision = 0  # the revision of the state, or 0 before the first one
         self._since = 0  # all changes after this revision are known
         self._events: deque[WatchEvent] = deque()
@@ -103,18 +118,19 @@ class Mirror:
         """Return the events after a revision, as soon as there are any."""
         reply = _EventsRequest(self, after, timeout)
         with self._turn.taken():
-            self.asked = time.monotonic()
-            found = self._events_after(after)
-            if found is not None:
-                reply.set(found)
+            self.asked_at = time.monotonic()
+            self._highest_after = max(self._highest_after, after)
+            events = self._events_after(after)
+            if events is not None:
+                reply.set(events)
             elif self._error is not None:
                 reply.fail(self._error)
             else:
-                self._waiting = [each for each in self._waiting if not each[1].done]
+                self._waiting = [(since, other) for since, other in self._waiting if not other.done]
                 self._waiting.append((after, reply))
         return reply
 
-    def nothing(self, after: int) -> Events:
+    def no_events(self, after: int) -> Events:
         """Return the answer for a request without events before its timeout."""
         revision = self._revision  # read it first: events may arrive while the request expires
         is_behind = after < self._since or (self._events and self._events[-1].revision > after)
@@ -125,16 +141,18 @@ class Mirror:
             return None
         if after < self._since:
             return Events([], self._revision, True, self._since)
-        found = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
-        return Events(found, self._revision, False, 0) if found else None
+        events = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
+        return Events(events, self._revision, False, 0) if events else None
 
     # The feed of the service
 
-    def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
         with self._turn.taken():
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
             if not self._revision:
                 self._begin(state, min(since, revision))
+            elif self._floor is not None and self._has_gone_back(self._floor, state, revision):
+                self._since = revision = self._floor.revision
             elif not self._every_change:
                 self._record(self._rows, state, revision)
             elif not self._is_unchanged(state, self._revision):
@@ -143,7 +161,17 @@ class Mirror:
             self._answer()
         self.ready.set(None)
 
-    def _begin(self, state: dict[bytes, Row], since: int) -> None:
+    def _has_gone_back(self, floor: Floor, state: dict[bytes, KeyRow], revision: int) -> bool:
+        """Return whether a state has changes that requests would overlook, and raise the floor as necessary."""
+        known = max(self._revision, floor.revision)
+        if any(event.revision <= known for event in key_events(self._rows, state, revision)):
+            floor.revision = max(floor.revision, self._revision + 1, self._highest_after + 1)
+            return True
+        if revision < self._since:  # nothing has changed, but a new read would seem too old for this mirror
+            floor.revision = max(floor.revision, self._since)
+        return False
+
+    def _begin(self, state: dict[bytes, KeyRow], since: int) -> None:
         self._since = since
         if self._key is None or not 0 < self._after < since:
             return
@@ -152,16 +180,16 @@ class Mirror:
                 return
             row = state.get(self._key)
             if row is None:
-                self._events.append(_event(EventKind.DELETE, Row(self._key), since))
+                self._events.append(_event(EventKind.DELETE, KeyRow(self._key), since))
             else:
                 self._events.append(_event(EventKind.PUT, row, row.mod_revision))
         self._since = self._after
 
-    def _is_unchanged(self, state: dict[bytes, Row], after: int) -> bool:
+    def _is_unchanged(self, state: dict[bytes, KeyRow], after: int) -> bool:
         """Return whether a state proves that nothing has changed. In a larger range, a key may have come and gone."""
         return self._key in state and state[self._key].mod_revision <= after
 
-    def changed(self, rows: Sequence[Row], revision: int) -> None:
+    def changed(self, rows: Sequence[KeyRow], revision: int) -> None:
         with self._turn.taken():
             rows = [row for row in rows if not row.key.startswith(self._hidden)]
             before = {row.key: self._rows.pop(row.key) for row in rows if row.key in self._rows}
@@ -175,24 +203,24 @@ class Mirror:
 
     def ended(self, refusal: QuorateError | None = None) -> None:
         error = self._error = refusal or ConnectionLost("the watch was interrupted; ask again")
-        self.over = True
+        self.has_ended = True
         self.ready.set(None)
         with self._turn.taken():
             waiting, self._waiting = self._waiting, []
         for _, reply in waiting:
             reply.fail(error)
 
-    def _record(self, before: dict[bytes, Row], after: dict[bytes, Row], revision: int) -> None:
+    def _record(self, before: dict[bytes, KeyRow], after: dict[bytes, KeyRow], revision: int) -> None:
         self._events += self._make_events(before, after, max(revision, self._revision))
-        while len(self._events) > EVENTS_MOST:
+        while len(self._events) > EVENTS_MAX:
             self._since = max(self._since, self._events.popleft().revision)
 
     def _answer(self) -> None:
         waiting, self._waiting = self._waiting, []
         for after, reply in waiting:
-            found = self._events_after(after)
-            if found is not None:
-                reply.set(found)
+            events = self._events_after(after)
+            if events is not None:
+                reply.set(events)
             elif not reply.done:
                 self._waiting.append((after, reply))
 
@@ -206,7 +234,7 @@ class _EventsRequest(Reply[Events]):
         self._asked_after = after
 
     def expire(self) -> None:
-        self.set(self._mirror.nothing(self._asked_after))
+        self.set(self._mirror.no_events(self._asked_after))
 
 
 @final
@@ -219,12 +247,12 @@ class Change(Reply[None]):
         self._known = False
         self.deleted: list[bytes] = []  # the keys that the change has deleted
 
-    def reset(self, rows: Sequence[Row], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
         if self._known or since > self._after:
             self.set(None)
         self._known = True
 
-    def changed(self, rows: Sequence[Row], revision: int) -> None:
+    def changed(self, rows: Sequence[KeyRow], revision: int) -> None:
         if not self.done:
             self.deleted = [row.key for row in rows if not row.version]
         self.set(None)

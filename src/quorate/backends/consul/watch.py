@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, final
 
-from quorate.backends.consul_names import path_of, request_of, rows_of
-from quorate.backends.consul_wire import Connection
+from quorate.backends.consul.names import path_of, request_of, rows_of
+from quorate.backends.consul.wire import Agents, Connection
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
 
-if TYPE_CHECKING:
-    from quorate.backends.consul import Consul
-
-__all__ = ["Watch"]
+__all__ = ["ConsulWatch"]
 
 WATCH_SECONDS: Final = 60
 """The timeout of a blocking query. Consul adds up to a sixteenth."""
@@ -27,17 +24,17 @@ PAUSE_SECONDS: Final = 0.1
 
 
 @final
-class Watch:
+class ConsulWatch:
     """Repeats blocking queries for a range. Consul answers when something has changed."""
 
-    def __init__(self, service: Consul, siblings: set[Watch], start: bytes, end: bytes, feed: Feed) -> None:
-        self._service = service
+    def __init__(self, agents: Agents, siblings: set[ConsulWatch], start: bytes, end: bytes, feed: Feed) -> None:
+        self._agents = agents
         self._siblings = siblings  # the watches of its session
         self._start = start
         self._end = end
         self._feed = feed
         self._alive = Slot(True)  # taken by the call that ends it
-        self._connection = Connection(service.agents, leaves=False)
+        self._connection = Connection(agents, leaves=False)
         siblings.add(self)
 
     def begin(self) -> None:
@@ -45,23 +42,29 @@ class Watch:
 
     def _follow(self) -> None:
         name, query = request_of(self._start, self._end)
-        index = 0
+        reported = 0  # the index of the state that the feed has
+        index = 0  # 0 does not block
         while self._alive:
-            is_strict = self._service.is_strict
+            is_strict = self._agents.is_strict
             path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
+            timeout_at = time.monotonic() + WATCH_SECONDS
             try:
                 answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
             except (NoQuorum, Indeterminate):
+                index = 0
                 time.sleep(PAUSE_SECONDS)
                 continue
             except QuorateError as error:
-                if is_strict or not self._service.learn_strictness(error):
+                if is_strict or not self._agents.learn_strictness(error):
                     self.end(error)
                 continue
-            if self._alive and answer.revision != index:
+            if self._alive and answer.revision != reported:
                 self._feed.reset(rows_of(answer.body or (), self._start, self._end), answer.revision, answer.revision)
-            # The index restarts when the servers are restored from a backup.
-            index = answer.revision if answer.revision >= index else 0
+            # A restored snapshot ends the query early, with the old state. A query for that index would then block,
+            # although the restored state has a lower one.
+            is_cut_short = answer.revision == index and time.monotonic() < timeout_at
+            reported = answer.revision
+            index = 0 if is_cut_short else reported
         self._connection.close()
 
     def interrupt(self) -> None:

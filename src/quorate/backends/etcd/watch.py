@@ -4,51 +4,47 @@ from __future__ import annotations
 
 import itertools
 import time
-from typing import TYPE_CHECKING, Any, Final, final
+from collections.abc import Callable
+from typing import Any, Final, final
 
-from quorate.backends.etcd_wire import DELETED, Connection, message, range_request, row_of
+from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, Connection, message, range_request, row_of
 from quorate.backends.reply import Reply
-from quorate.backends.service import Feed, Row
+from quorate.backends.service import Feed, KeyRow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected
 
-if TYPE_CHECKING:
-    from quorate.backends.etcd import Etcd
-
-__all__ = ["Watch", "WatchStream"]
+__all__ = ["EtcdWatch", "WatchSet", "WatchStream"]
 
 CREATE_SECONDS: Final = 5.0
 """The time to wait for the confirmation of a watch before the client connects again."""
 
 
 @final
-class Watch:
-    """Reads a range once, and then receives every change, even after the client has connected again.
+class EtcdWatch:
+    """Reads a range once, and then receives every change, even after the client has connected again."""
 
-    ``siblings`` are the watches of its session. It is one of them until it ends.
-    """
-
-    def __init__(self, service: Etcd, siblings: set[Watch], start: bytes, end: bytes, after: int, feed: Feed) -> None:
+    def __init__(self, channel: Channel, watches: WatchSet, start: bytes, end: bytes, after: int, feed: Feed) -> None:
         self.alive: Final = Slot(True)  # taken by the call that ends it
-        self._service = service
-        self._siblings = siblings
+        self.was_ignored = False  # whether a working server has left its latest request unconfirmed
+        self._channel = channel
+        self._watches = watches
         self._start = start
         self._end = end
         self._after = after  # the last revision that the feed has, or the first that it wants
         self._feed = feed
-        self._informed = False  # whether the feed has a state
+        self._has_state = False  # whether the feed has a state
         self._asking = Slot(True)  # taken while the state is read
-        siblings.add(self)
 
     def begin(self) -> None:
         """Start or continue the watch on the current connection. The keeper calls it again after it has connected."""
         if not self.alive:
             return
-        if self._informed:
-            if (stream := self._service.watch_stream) is not None:
+        if self._has_state:
+            if (stream := self._watches.stream) is not None:
                 stream.add(self)
         elif self._asking.take():
-            self._service.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
+            self._channel.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(self._read)
 
     def request(self) -> Any:
         """Return the request for all further changes. Progress reports keep an idle watch ahead of compactions."""
@@ -62,7 +58,7 @@ class Watch:
 
     def _read(self, answered: Reply[Any]) -> None:
         error = answered.error
-        self._informed = error is None
+        self._has_state = error is None
         if self.alive and error is None:
             answer = answered.wait()
             self._after = self._after or answer.header.revision
@@ -72,7 +68,7 @@ class Watch:
         elif isinstance(error, QuorateError) and not isinstance(error, (NoQuorum, Indeterminate)):
             self.end(error)
         self._asking.put(True)
-        if self._service.is_connected:
+        if self._channel.is_connected:
             self.begin()
 
     def handle_events(self, response: Any) -> None:
@@ -86,7 +82,7 @@ class Watch:
             rows = []
             for event in events:
                 if event.type == DELETED:
-                    rows.append(Row(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
+                    rows.append(KeyRow(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
                 else:
                     rows.append(row_of(event.kv))
             self._after = revision
@@ -95,7 +91,7 @@ class Watch:
     def handle_cancellation(self, response: Any) -> None:
         """Handle the end of the watch in the server."""
         if response.compact_revision:
-            self._informed, self._after = False, 0  # the second state tells the feed that changes are missing
+            self._has_state, self._after = False, 0  # the second state tells the feed that changes are missing
             self.begin()
         elif "permission denied" in response.cancel_reason:
             self.end(AccessDenied("etcd refuses the watch: permission denied; check the user's roles"))
@@ -105,8 +101,8 @@ class Watch:
     def stop(self) -> None:
         """End the watch on request of its caller."""
         if self.alive.take():
-            self._siblings.discard(self)
-            if (stream := self._service.watch_stream) is not None:
+            self._watches.discard(self)
+            if (stream := self._watches.stream) is not None:
                 stream.remove(self)
 
     def end(self, refusal: QuorateError | None = None) -> None:
@@ -114,6 +110,32 @@ class Watch:
         if self.alive:
             self.stop()
             self._feed.ended(refusal)
+
+
+@final
+class WatchSet:
+    """The watches of a client, each with the owner whose end also ends it."""
+
+    def __init__(self) -> None:
+        self.stream: WatchStream | None = None  # of the current connection
+        self._owners: dict[EtcdWatch, object] = {}
+
+    def add(self, watch: EtcdWatch, owner: object) -> None:
+        self._owners[watch] = owner
+
+    def discard(self, watch: EtcdWatch) -> None:
+        self._owners.pop(watch, None)
+
+    def end_all(self, owner: object) -> None:
+        """End the watches of an owner."""
+        for watch, candidate in self._owners.copy().items():
+            if candidate is owner:
+                watch.end()
+
+    def resume(self) -> None:
+        """Continue all watches on a new connection."""
+        for watch in list(self._owners):
+            watch.begin()
 
 
 @final
@@ -126,27 +148,38 @@ class WatchStream:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._watches: dict[int, Watch] = {}
-        self._ids: dict[Watch, int] = {}
-        self._unconfirmed: dict[Watch, None] = {}  # only the first has been requested
+        self._watches: dict[int, EtcdWatch] = {}
+        self._ids: dict[EtcdWatch, int] = {}
+        self._unconfirmed: dict[EtcdWatch, None] = {}  # only the first has been requested
         self._requested: float | None = None  # when that was
         self._send = connection.stream("Watch/Watch", self._handle_response)
 
-    def add(self, watch: Watch) -> None:
+    def add(self, watch: EtcdWatch) -> None:
         """Create a watch, unless this stream has it already."""
         self._connection.soon(lambda: self._add(watch))
 
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: EtcdWatch) -> None:
         """Cancel a watch that has ended."""
         self._connection.soon(lambda: self._cancel(watch))
 
-    def check(self, now: float) -> None:
-        """Give up the connection if a missing confirmation holds up all new watches."""
+    def check(self, now: float, probe: Callable[[Connection], Reply[Any]]) -> None:
+        """Give up the connection if a missing confirmation holds up all new watches. ``probe`` sends a read."""
         requested = self._requested
         if requested is not None and now - requested > CREATE_SECONDS:
-            self._connection.fail(f"etcd at {self._connection.address} does not confirm a watch")
+            probe(self._connection).then(lambda _: self._give_up(requested))
 
-    def _add(self, watch: Watch) -> None:
+    def _give_up(self, requested: float) -> None:
+        connection = self._connection
+        if connection.why or self._requested != requested:
+            return
+        # The server answers reads. A new login may help once, if the token of the stream has expired.
+        watch = next(iter(self._unconfirmed))
+        if watch.was_ignored and connection.has_user:
+            watch.end(AccessDenied(f"etcd at {connection.address} answers reads, but ignores a watch. {PROXY_ADVICE}"))
+        watch.was_ignored = True
+        connection.fail(f"etcd at {connection.address} does not confirm a watch")
+
+    def _add(self, watch: EtcdWatch) -> None:
         if watch not in self._ids and not self._connection.why:
             self._unconfirmed[watch] = None
             self._request_next()
@@ -156,7 +189,7 @@ class WatchStream:
             self._requested = time.monotonic()
             self._send(message["WatchRequest"](create_request=next(iter(self._unconfirmed)).request()))
 
-    def _cancel(self, watch: Watch) -> None:
+    def _cancel(self, watch: EtcdWatch) -> None:
         number = self._ids.pop(watch, None)
         if number is not None:
             del self._watches[number]
@@ -169,6 +202,7 @@ class WatchStream:
         if response.created and self._unconfirmed and (watch is None or response.canceled):
             watch = next(iter(self._unconfirmed))
             del self._unconfirmed[watch]
+            watch.was_ignored = False
             if not response.canceled:
                 self._watches[response.watch_id], self._ids[watch] = watch, response.watch_id
             self._requested = None

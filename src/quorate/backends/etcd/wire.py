@@ -10,10 +10,10 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends import http2
-from quorate.backends.http2 import Status
+from quorate.backends.etcd import http2
+from quorate.backends.etcd.http2 import Status
 from quorate.backends.reply import Reply
-from quorate.backends.service import NoSpace, Row
+from quorate.backends.service import KeyRow, NoSpace
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -31,7 +31,7 @@ try:
 except ImportError as error:
     raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
-__all__ = ["CREATE", "DELETED", "MOD", "Connection", "message", "range_request", "row_of"]
+__all__ = ["CREATE", "DELETED", "MOD", "PROXY_ADVICE", "Connection", "message", "range_request", "row_of"]
 
 # The messages and fields of etcd's rpc.proto and kv.proto that this package uses.
 
@@ -79,8 +79,8 @@ def _make_messages() -> dict[str, Any]:
     lines = [line.split() for line in MESSAGES.strip().splitlines()]
     for name, *fields in lines:
         described = file.message_type.add(name=name)
-        for each in fields:
-            field, _, rest = each.partition("=")
+        for definition in fields:
+            field, _, rest = definition.partition("=")
             number, _, kind = rest.partition(":")
             added = described.field.add(name=field, number=int(number))
             added.label = kinds.LABEL_REPEATED if kind.endswith("*") else kinds.LABEL_OPTIONAL
@@ -89,7 +89,7 @@ def _make_messages() -> dict[str, Any]:
             else:
                 added.type = getattr(kinds, f"TYPE_{kind.upper()}")
     # The expected revision of a Compare may be 0. Fields of a `oneof` are sent even then.
-    compare = next(each for each in file.message_type if each.name == "Compare")
+    compare = next(described for described in file.message_type if described.name == "Compare")
     compare.oneof_decl.add(name="target_union")
     for field in compare.field:
         if field.name.endswith("_revision"):
@@ -117,9 +117,9 @@ METHODS: Final = {
 CLOSE_SECONDS: Final = 1.0
 
 
-def row_of(kv: Any) -> Row:
+def row_of(kv: Any) -> KeyRow:
     """Convert a KeyValue."""
-    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+    return KeyRow(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def range_request(start: bytes, end: bytes, **options: Any) -> Any:
@@ -132,34 +132,36 @@ def range_request(start: bytes, end: bytes, **options: Any) -> Any:
 UNSENT: Final = ("no leader", "raft proposal dropped")
 """Parts of etcd's messages for requests that it refused before it proposed them."""
 DENIED: Final = ("invalid user ID or password", "user name is empty", "permission denied")
+PROXY_ADVICE: Final = "`etcd grpc-proxy` does that to clients with a user; put the members' addresses in the URL"
+"""The proxy renews leases without a token, and opens all watches with that of its first client. It drops refusals."""
 PERMISSION_DENIED: Final = 7
 UNAUTHENTICATED: Final = 16
 REFUSALS: Final = (3, 9, 11, 12)  # INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED
 
 
 def _error_of(status: Status) -> QuorateError:
-    """Return the exception for a failed request. A proxy passes on the words of etcd, but not always its code."""
-    words = status.words.removeprefix("etcdserver: ")
-    said = f"etcd says: {words}"
+    """Return the exception for a failed request. A proxy passes on the message of etcd, but not always its code."""
+    details = status.details.removeprefix("etcdserver: ")
+    quoted = f"etcd says: {details}"
     if status.unsent:
-        return NoQuorum(words)
-    if any(each in words for each in UNSENT):
-        return NoQuorum(said)
-    if "too many requests" in words:
-        return Overloaded(said)
-    if status.code == UNAUTHENTICATED or "auth store is old" in words or "invalid auth token" in words:
-        return NoQuorum(f"{said}; the client logs in again")
-    if status.code == PERMISSION_DENIED or any(each in words for each in DENIED):
-        return AccessDenied(f"{said}; check the user and password of the URL, and the user's roles")
-    if "lease not found" in words:
+        return NoQuorum(details)
+    if any(part in details for part in UNSENT):
+        return NoQuorum(quoted)
+    if "too many requests" in details:
+        return Overloaded(quoted)
+    if status.code == UNAUTHENTICATED or "auth store is old" in details or "invalid auth token" in details:
+        return NoQuorum(f"{quoted}; the client logs in again")
+    if status.code == PERMISSION_DENIED or any(part in details for part in DENIED):
+        return AccessDenied(f"{quoted}; check the user and password of the URL, and the user's roles")
+    if "lease not found" in details:
         return SessionLost("etcd has ended the session")
-    if "too large" in words or "too many operations" in words or "larger than max" in words:
-        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {words}; write less, or raise its limit")
-    if "database space exceeded" in words:
-        return NoSpace(f"{said}; compact and defragment it, and disarm its alarm")
-    if status.code in REFUSALS or "mvcc: required revision" in words:
-        return Rejected(said)
-    return ConnectionLost(f"no answer of etcd came: {words}")
+    if "too large" in details or "too many operations" in details or "larger than max" in details:
+        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {details}; write less, or raise its limit")
+    if "database space exceeded" in details:
+        return NoSpace(f"{quoted}; compact and defragment it, and disarm its alarm")
+    if status.code in REFUSALS or "mvcc: required revision" in details:
+        return Rejected(quoted)
+    return ConnectionLost(f"etcd did not answer: {details}")
 
 
 # Connections
@@ -172,6 +174,7 @@ class Connection:
     def __init__(self, host: str, port: int, context: ssl.SSLContext | None, on_failure: Callable[[], None]) -> None:
         self.address: Final = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.version = ""
+        self.has_user = False
         self.why = ""  # the reason for which it failed, or empty
         self._on_failure = on_failure
         self._line = http2.Connection(host, port, context, [(b"hasleader", b"true")], self.fail)
@@ -179,6 +182,7 @@ class Connection:
     def log_in(self, token: str) -> None:
         """Send a token with all later requests."""
         self._line.add_header(b"token", token.encode())
+        self.has_user = True
 
     def soon(self, call: Callable[[], Any]) -> None:
         """Call in the thread of the connection, or in the current thread if the connection has ended."""
@@ -210,7 +214,7 @@ class Connection:
         """
         reply: Reply[int] = Reply()
 
-        def take(data: bytes) -> None:
+        def handle_message(data: bytes) -> None:
             if reply.set(message["LeaseKeepAliveResponse"].FromString(data).TTL):
                 call.finish()  # not with the request, or the proxy would not answer
 
@@ -219,7 +223,7 @@ class Connection:
             if reply.fail(error):
                 self.fail(str(error))
 
-        call = self._line.call(b"/etcdserverpb.Lease/LeaseKeepAlive", take, end)
+        call = self._line.call(b"/etcdserverpb.Lease/LeaseKeepAlive", handle_message, end)
         call.send(message["LeaseKeepAliveRequest"](ID=lease).SerializeToString())
         return reply
 

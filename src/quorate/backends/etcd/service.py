@@ -1,0 +1,76 @@
+"""etcd as a service: connects the parts of this package.
+
+All sessions of a client (`session.py`) share one connection (`channel.py`) to one member (`members.py`), and one stream
+of watches (`watch.py`). `leases.py` keeps them alive. `wire.py` has the messages, and `http2.py` their transport.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from quorate.backends.etcd.channel import Channel
+from quorate.backends.etcd.leases import Keeper
+from quorate.backends.etcd.members import Members
+from quorate.backends.etcd.session import WRITES_MAX, EtcdSession
+from quorate.backends.etcd.watch import WatchSet
+from quorate.backends.layout import Layout
+from quorate.backends.reply import Reply, carry, no_pause, settled
+from quorate.backends.service import Session, Use
+from quorate.backends.urls import ServiceUrl
+from quorate.client.capabilities import Capabilities
+from quorate.client.flow import Flow
+
+__all__ = ["Etcd"]
+
+CAPABILITIES: Final = Capabilities(
+    service="etcd", exactly_once=True, watch="every", version=True, transaction_operations=WRITES_MAX,
+    value_max=1_500_000, ttl_range=(2.0, 9_000_000_000.0), keepalive="thread", same_host_exit=False,
+)  # fmt: skip
+
+
+@final
+class Etcd:
+    """See :class:`~quorate.backends.service.Service`."""
+
+    capabilities = CAPABILITIES
+    revisions_go_back = False
+    reads_in_session = False
+    page_rows = 0
+
+    def __init__(self, url: ServiceUrl) -> None:
+        self._url = url
+        self._layout = Layout(url.namespace.encode())
+        self._channel = Channel(url.shown)
+        self._watches = WatchSet()
+        self._keeper = Keeper(self._channel, Members(url, self._layout.absent), self._watches)
+
+    @property
+    def min_ttl(self) -> float:
+        return self._keeper.min_ttl
+
+    @property
+    def trouble(self) -> str:
+        return self._channel.trouble
+
+    def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
+        return carry(self._open(ttl, report, use), no_pause)
+
+    def _open(self, ttl: float, report: Callable[[str], None], use: Use) -> Flow[Session]:
+        lease = self._keeper.grant(ttl, report, use)
+        yield lease.opened
+        return EtcdSession(lease, self._channel, self._watches, self._layout)
+
+    def status(self) -> Reply[dict[str, Any]]:
+        connection = self._channel.connection
+        return settled(
+            {
+                "service": "etcd",
+                "version": "" if connection is None else connection.version,
+                "servers": [f"{host}:{port}" for host, port in self._url.hosts],
+                "connected": self._channel.is_connected,
+            }
+        )
+
+    def close(self) -> None:
+        self._keeper.close()
