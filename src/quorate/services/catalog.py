@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends.consul_catalog import Catalog, check_metadata
-from quorate.backends.consul_wire import Connection
+from quorate.backends.consul.catalog import Catalog, check_metadata
+from quorate.backends.consul.wire import Connection
 from quorate.client.flow import Flow, Pause
 from quorate.engine.shutdown import is_over
 from quorate.errors import QuorateError
