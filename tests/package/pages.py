@@ -134,9 +134,7 @@ class Page:
             for key in ("cluster.key", "etc/cluster.key") if name else ():
                 (home / key).write_text(SECRET, encoding="utf-8")
                 (home / key).chmod(0o600)  # as `quorate secret new` writes it
-            for shared in ("examples", "csrc"):
-                if (self.tree / shared).exists():
-                    (home / shared).symlink_to(self.tree / shared)
+            (home / "examples").symlink_to(self.tree / "examples")
         return home
 
     def to_test_names(self, text: str, machine: str) -> str:

@@ -21,10 +21,8 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 """Directories in the pages, and their replacements in the test."""
 LONG = {
     f"docs/{name}.md"
-    for name in (
-        "index", "guide/components", "guide/production", "reference/command", "reference/services", "reference/testing",
-    )
-}  # fmt: skip
+    for name in ("guide/components", "guide/production", "reference/command", "reference/services", "reference/testing")
+}
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
 EXAMPLES = [
     pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
@@ -65,6 +63,11 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
         session = stack.enter_context(Page(tmp_path, TREE, url, names | PLACES))
         for block in blocks(PAGES[page]):
             session.run(block, f"{page}, line {block.line}")
+
+
+def test_readme_links_to_every_page() -> None:
+    linked = set(re.findall(r"\]\((docs/[^)#]+\.md)", README))
+    assert linked == PAGES.keys() - {"README.md", "docs/index.md"}
 
 
 def test_readme_marks_the_commands_that_the_gate_runs() -> None:
