@@ -273,12 +273,12 @@ def test_returned_item_is_found_during_a_count(threads: quorate.Client, monkeypa
     jobs.put_many([b""] * 40)
     items = [jobs.get() for _ in range(40)]
     assert jobs.get(0) is None
-    backend = type(threads._core.backend)
+    backend = threads._core.backend
     whole = backend.count
     steps = [items[20].reject, items[30].reject, items[25].ack]
 
-    def interrupted(self: Any, start: bytes, *arguments: Any) -> Any:
-        batch = yield from whole(self, start, *arguments)
+    def interrupted(start: bytes, *arguments: Any) -> Any:
+        batch = yield from whole(start, *arguments)
         if b"/queue/" in start and steps:
             steps.pop(0)()
         return batch

@@ -29,7 +29,7 @@ from quorate.errors import (
     Rejected,
     RequestTimeout,
 )
-from quorate.limits import LABEL_BYTES_MAX
+from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.store import KeyValue, Reader, commands
 from quorate.store._store import decode_parts
@@ -155,6 +155,10 @@ class Core:
 
     def put_command(self, key: Key, value: Value) -> bytes:
         """Return the command of a plain put."""
+        if type(key) is str and key.isascii() and type(value) is bytes:  # the usual case, without three more calls
+            name = self.prefix + key.encode()
+            if key and len(name) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX:
+                return commands.put(name, value)
         return commands.put(key_of(key, self.prefix), value_of(value))
 
     def write(

@@ -7,6 +7,8 @@ command changed nothing.
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Callable
 from typing import Final
 
 from quorate.errors import (
@@ -133,11 +135,13 @@ def checked(result: Result) -> Result:
     return result
 
 
+_unpack_head: Callable[[bytes], tuple[int, int]] = struct.Struct("<BxQ").unpack_from
+
+
 def revision_of(index: int, result: bytes) -> int:
     """Return the revision of a write from its encoded result. Raises the error if the write was refused."""
-    if result[:1] == b"\0":  # Status.OK, without the cost of a Result
-        return int.from_bytes(result[2:10], "little")
-    return checked(Result.decode(result)).revision
+    status, revision = _unpack_head(result)
+    return revision if status == 0 else checked(Result.decode(result)).revision  # 0 is Status.OK
 
 
 def check_repeatable(lost: SessionLost, seconds_left: float) -> None:

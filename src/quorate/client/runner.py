@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 import weakref
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, Protocol, TypeVar, final
 
 from quorate.client.flow import Flow, Pause, Step
-from quorate.engine._engine import ClientSession, Completions, Cork
+from quorate.client.outcomes import check_repeatable, checked, revision_of
+from quorate.engine._engine import Completions, Cork
 from quorate.engine.shutdown import is_over
-from quorate.errors import ConfigError, ConnectionLost, QuorateError
+from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLost
+from quorate.store.views import Result
 
 __all__ = ["AsyncRunner", "in_thread", "rest_if_over_in_loop"]
 
@@ -24,6 +27,14 @@ T = TypeVar("T")
 CORK_ABOVE: Final = 16
 """With so many requests in flight, the engine is woken once in each pass of the event loop, and not for each request.
 With fewer, the first request would only wait longer."""
+
+
+class Writable(Protocol):
+    """The part of a :class:`~quorate.client.backend.Backend` that :meth:`AsyncRunner.write` uses."""
+
+    def direct_session(self, command: bytes) -> ClientSession | None: ...
+
+    def write(self, command: bytes, timeout: float) -> Flow[Result]: ...
 
 
 @final
@@ -66,25 +77,35 @@ class AsyncRunner:
             return future
         return loop.create_task(self._run(flow, step))
 
-    def submit(
-        self, session: ClientSession, command: bytes, timeout: float, convert: Callable[[int, bytes], T]
-    ) -> asyncio.Future[T]:
-        """Submit a command to a session, and return a future for its converted result."""
-        loop, completions = asyncio.get_running_loop(), self._completions
-        if loop is not self._loop or completions is None:
-            loop, completions = self._attach_to_loop()
-        future: asyncio.Future[T] = loop.create_future()
-        if completions.waiting < CORK_ABOVE:
-            session.submit(command, timeout).attach(completions, future, convert)
-            return future
-        cork = self._cork
-        cork.begin()
-        try:
-            session.submit(command, timeout).attach(completions, future, convert)
-        finally:
-            if cork.end():
-                loop.call_soon(cork.flush)
-        return future
+    async def write(self, backend: Writable, command: bytes, timeout: float) -> int:
+        """Send a command of its own, and return the revision.
+
+        Programs await thousands of writes at a time, and each Python call on this path costs them a few percent. So it
+        uses no flow and no helper.
+        """
+        session = backend.direct_session(command)
+        if session is not None:
+            future: asyncio.Future[int] = asyncio.Future()
+            completions = self._completions
+            if completions is None or future.get_loop() is not self._loop:
+                _, completions = self._attach_to_loop()
+            begun = time.monotonic()
+            try:
+                if completions.waiting >= CORK_ABOVE:
+                    self._cork.begin()
+                try:
+                    session.submit(command, timeout).attach(completions, future, revision_of)
+                finally:
+                    if self._cork.end():
+                        future.get_loop().call_soon(self._cork.flush)
+                return await future
+            except QuorateError as error:
+                await rest_if_over_in_loop()
+                if not isinstance(error, SessionLost):
+                    raise
+                timeout -= time.monotonic() - begun
+                check_repeatable(error, timeout)
+        return checked(await self._run(backend.write(command, timeout), None)).revision
 
     async def _run(self, flow: Flow[T], step: Step | None) -> T:
         # All in one coroutine, because every request pays for each further one.

@@ -18,7 +18,7 @@ from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
-from quorate.client.runner import AsyncRunner, in_thread, rest_if_over_in_loop
+from quorate.client.runner import AsyncRunner, in_thread
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 from quorate.recipes.release_queue import ReleaseQueue
@@ -91,7 +91,7 @@ class ThreadRunner:
             raise
 
     def write(self, backend: Backend, command: bytes, timeout: float) -> int:
-        """Send a command of its own, and return the revision. Like :meth:`TaskRunner.write`, this avoids a flow."""
+        """Send a command of its own, and return the revision. Like :meth:`AsyncRunner.write`, this avoids a flow."""
         session = backend.direct_session(command)
         if session is not None:
             begun = time.monotonic()
@@ -134,6 +134,7 @@ class TaskRunner:
 
     def __init__(self, waker: AsyncRunner | None = None) -> None:
         self._waker = waker or AsyncRunner()
+        self.write = self._waker.write
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Future[Any]] = set()  # keeps running callbacks from being collected
 
@@ -141,24 +142,6 @@ class TaskRunner:
         """Return the result of a flow. Canceling the task raises CancelledError inside the flow."""
         self.attach()
         return self._waker.run(flow)
-
-    async def write(self, backend: Backend, command: bytes, timeout: float) -> int:
-        """Send a command of its own, and return the revision.
-
-        A flow does the same at twice the price, and programs await thousands of writes at a time.
-        """
-        session = backend.direct_session(command)
-        if session is not None:
-            begun = time.monotonic()
-            try:
-                return await self._waker.submit(session, command, timeout, revision_of)
-            except QuorateError as error:
-                await rest_if_over_in_loop()
-                if not isinstance(error, SessionLost):
-                    raise
-                timeout -= time.monotonic() - begun
-                check_repeatable(error, timeout)
-        return checked(await self.run(backend.write(command, timeout))).revision
 
     def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:
         """Let the event loop call a callback. Log what it raises. May be called from any thread."""
