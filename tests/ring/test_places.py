@@ -294,7 +294,7 @@ def test_maglev_shares_are_even_and_few_keys_move(nodes: int) -> None:
     after = Maglev([*names, "new"], table_size=places.table_size)
     moved = sum(old != new for old, new in zip(places.table(), after.table(), strict=True))
     least = places.table_size / (nodes + 1)
-    assert least - 1 <= moved < 2 * least  # FACTS of the algorithm: 1.02 times at 10 nodes, 1.55 at 100
+    assert least - 1 <= moved < 2 * least  # a property of the algorithm: 1.02 times at 10 nodes, 1.55 at 100
 
 
 def test_maglev_weights_are_proportions() -> None:
