@@ -1,8 +1,9 @@
 """Stored idempotent increments of components, next to Restate: `python bench/peers/components.py [--restate PROGRAM]`.
 
 Quorate runs three nodes and one worker. Restate runs one server and one worker, and also journals each invocation. It
-needs `restate-server` (npm: @restatedev/restate-server) and `pip install restate-sdk granian hypercorn uvloop`. Both
-use uvloop if it is installed. All cases take turns, and each ratio is the median of the ratios of its rounds.
+needs `restate-server` (npm: @restatedev/restate-server) and `pip install restate-sdk granian hypercorn uvloop`, and
+runs in a private network (`unshare`, `ip`). Both use uvloop if it is installed. All cases take turns, and each ratio is
+the median of the ratios of its rounds.
 """
 
 from __future__ import annotations
@@ -130,6 +131,14 @@ def print_row(name: str, values: list[float], form: str) -> None:
     print(f"| {name} | {statistics.median(values):{form}} | {min(values):{form}} to {max(values):{form}} |")
 
 
+def isolate_network() -> None:
+    """Start this program again with only a loopback device: Restate looks for updates even without telemetry."""
+    if os.environ.get("BENCH_NETWORK") != "private":
+        os.environ["BENCH_NETWORK"] = "private"
+        shell = ["sh", "-c", 'PATH=$PATH:/usr/sbin ip link set lo up && exec "$@"', "sh"]
+        os.execvp("unshare", ["unshare", "--map-root-user", "--net", *shell, sys.executable, *sys.argv])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
@@ -137,6 +146,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
     options = parser.parse_args()
+    if options.restate:
+        isolate_network()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     run = asyncio.run
     with contextlib.suppress(ImportError):
