@@ -76,7 +76,7 @@ def make_app(slots: int, encrypt: bool = False) -> tuple[q.App, Any]:
 
 def add_distance(seconds: float) -> None:
     """Delay each request of this process to the cluster: half of the time before it, and half after."""
-    run, submit = AsyncRunner.run, AsyncRunner.submit
+    run, write = AsyncRunner.run, AsyncRunner.write
 
     async def delayed(request: Callable[[], Awaitable[Any]]) -> Any:
         await asyncio.sleep(seconds / 2)
@@ -87,7 +87,7 @@ def add_distance(seconds: float) -> None:
 
     changed: Any = AsyncRunner
     changed.run = lambda runner, flow: delayed(lambda: run(runner, flow))
-    changed.submit = lambda runner, *command: asyncio.ensure_future(delayed(lambda: submit(runner, *command)))
+    changed.write = lambda runner, *command: delayed(lambda: write(runner, *command))
 
 
 async def serve(url: str, name: str, slots: int, encrypt: bool) -> None:

@@ -40,6 +40,7 @@ from quorate.app.state.key import Storage
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, Failure, HandOver, Message, Reply
+from quorate.client.outcomes import checked
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.testing.flows import Cancelled, FlowClient, FlowRig, FlowTask
 
@@ -97,6 +98,9 @@ class SimWaker:
             task.cancel()
             raise
         return task.value
+
+    async def write(self, backend: Any, command: bytes, timeout: float) -> int:
+        return checked(await self.run(backend.write(command, timeout))).revision
 
     def start(self, flow: Any) -> asyncio.Future[Any]:
         return asyncio.get_running_loop().create_task(self.run(flow))

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, TypeVar, final
 
 from quorate.client.flow import Flow, Pause, Step
 from quorate.client.outcomes import check_repeatable, checked, revision_of
-from quorate.engine._engine import Completions, Cork
+from quorate.engine._engine import ClientSession, Completions, Cork
 from quorate.engine.shutdown import is_over
 from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLost
 from quorate.store.views import Result
