@@ -32,6 +32,7 @@ from quorate import (
     RequestTimeout,
     op,
 )
+from recipes.waiting import end_session
 
 
 @contextlib.contextmanager
@@ -414,6 +415,25 @@ def test_asyncio_client_belongs_to_one_event_loop() -> None:
             await twin.close()
 
         asyncio.run(other())
+
+
+def test_callbacks_move_to_a_new_event_loop_with_a_put() -> None:
+    with quorate.local() as client:
+        twin = quorate.aio.Client(client._core)
+        states: asyncio.Queue[quorate.State] = asyncio.Queue()
+
+        async def first() -> None:
+            twin.on_state(states.put_nowait)
+
+        async def second() -> None:
+            await twin.put("k", b"1")
+            end_session(client)
+            while await asyncio.wait_for(states.get(), 20) is not quorate.State.LOST:
+                pass
+            await twin.close()
+
+        asyncio.run(first())
+        asyncio.run(second())
 
 
 def test_stopping_node_ends_pending_calls() -> None:

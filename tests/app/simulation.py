@@ -84,6 +84,8 @@ class SimLoop(asyncio.SelectorEventLoop):
 class SimWaker:
     """Replaces :class:`quorate.client.runner.AsyncRunner`. The rig runs the flows."""
 
+    loop = None
+
     def __init__(self, client: FlowClient) -> None:
         self._client = client
         self.waiting: list[tuple[FlowTask[Any], asyncio.Future[Any]]] = []

@@ -47,6 +47,11 @@ class AsyncRunner:
         self._cork = Cork()
         self._finalizer: weakref.finalize[Any, Any] | None = None
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of the latest request, or None. Any thread may read it."""
+        return self._loop
+
     def _attach_to_loop(self) -> tuple[asyncio.AbstractEventLoop, Completions]:
         """Return the running event loop, and the completions that wake it."""
         loop = asyncio.get_running_loop()

@@ -146,6 +146,8 @@ class TaskRunner:
     def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:
         """Let the event loop call a callback. Log what it raises. May be called from any thread."""
         loop = self._loop
+        if loop is None or loop.is_closed():
+            loop = self._waker.loop  # a plain put does not call attach()
         if loop is None:
             return
         try:
