@@ -22,7 +22,7 @@ from quorate.store.views import EventKind
 
 __all__ = ["AsyncWatch", "Event", "WatchedHistory"]
 
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """How long one query for further changes stays open."""
 RETRY_SECONDS: Final = 0.05
 """Pause when no node can answer."""
@@ -161,7 +161,7 @@ class AsyncWatch:
         while not self._runner.closed:
             if self._history.events:
                 return self._history.take()
-            event = await self.next(LOOK_SECONDS)
+            event = await self.next(POLL_SECONDS)
             if event is not None:
                 return event
         raise StopAsyncIteration

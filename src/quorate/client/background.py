@@ -289,7 +289,7 @@ Listener = Callable[[tuple[Any, ...]], None]
 """Takes one event: ("state", "connected" | "suspended" | "stopped"), ("leader", name or None, term),
 ("session", id, state) or ("overflow",)."""
 
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
 """How long the event thread may outlive its last listener, and an abandoned engine its last user."""
 GREENLET_SECONDS: Final = 0.02
 """How often a greenlet checks for events."""
@@ -342,7 +342,7 @@ class EventDispatcher:
                     return
             try:
                 alive = engine.alive
-                events = _next_events(engine, LOOK_SECONDS if alive else 0.0)
+                events = _next_events(engine, POLL_SECONDS if alive else 0.0)
             except QuorateError:  # the engine has stopped, or this is a forked child
                 alive, events = False, []
             for event in events:

@@ -18,7 +18,7 @@ __all__ = ["Slot", "Turn"]
 
 T = TypeVar("T")
 
-LOOK_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """How often a thread that waits for its turn calls ``waits``."""
 
 
@@ -76,7 +76,7 @@ class Turn:
         if self._process != os.getpid():
             self._lock, self._process = threading.RLock(), os.getpid()
         lock = self._lock
-        while not lock.acquire(timeout=LOOK_SECONDS):
+        while not lock.acquire(timeout=POLL_SECONDS):
             waits()
         try:
             yield

@@ -21,7 +21,7 @@ from quorate.store.views import PermitKind, Result
 
 __all__ = ["AsyncElection", "AsyncObservation", "AsyncTerm", "Leader"]
 
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """How long one query of the history of an election stays open."""
 RETRY_SECONDS: Final = 0.05
 """Pause of an observer when no node can answer."""
@@ -83,7 +83,7 @@ class LeaderObserver:
                     if leader is not None and leader != self.last:
                         self.last = leader
                         return leader
-                page = yield from backend.events(self.name, self.name + b"\0", self.after, True, LOOK_SECONDS)
+                page = yield from backend.events(self.name, self.name + b"\0", self.after, True, POLL_SECONDS)
             except (NotLeader, NoQuorum, Overloaded, Indeterminate):
                 # No node can answer now. Changes meanwhile are in the history.
                 yield Pause(RETRY_SECONDS)

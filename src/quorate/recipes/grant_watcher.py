@@ -19,7 +19,7 @@ __all__ = ["GrantWatcher", "revocation", "supersede"]
 
 YOUNG_SECONDS: Final = 0.5
 """A grant is watched for a forced release only after this time, so short critical sections do not pay for it."""
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """How long one query of the history of a permit stays open."""
 RETRY_SECONDS: Final = 0.1
 """Pause when no node can answer."""
@@ -179,11 +179,11 @@ class GrantWatcher:
             try:
                 if not knows_waiters:
                     # Requests that are older than the grant are not in the history after it.
-                    queue = yield from backend.permit(grant.name, 1, LOOK_SECONDS)
+                    queue = yield from backend.permit(grant.name, 1, POLL_SECONDS)
                     knows_waiters = True
                     if queue is not None and queue.waiters:
                         self._report_waiter()
-                page = yield from backend.events(grant.name, grant.name + b"\0", after, True, LOOK_SECONDS)
+                page = yield from backend.events(grant.name, grant.name + b"\0", after, True, POLL_SECONDS)
                 has_ended = page.compacted or any(
                     event.kind in (EventKind.REVOKE, EventKind.RELEASE)
                     and (event.session, event.acquisition) == (grant.client_session.session, grant.acquisition)
@@ -191,7 +191,7 @@ class GrantWatcher:
                 )
                 if has_ended:
                     standing = yield from backend.acquisition(
-                        grant.client_session.session, grant.acquisition, LOOK_SECONDS
+                        grant.client_session.session, grant.acquisition, POLL_SECONDS
                     )
                     if standing is None:
                         self.lost("its session has ended")

@@ -23,7 +23,7 @@ from quorate.recipes.registration import UNSET, MemberRegistration, Unset, ring_
 
 __all__ = ["AsyncGroup", "AsyncGroupWatch", "AsyncMembership"]
 
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """How long one query for further changes stays open."""
 
 
@@ -139,7 +139,7 @@ class GroupChanges:
             left = deadline - time.monotonic()
             if left < 0:
                 return None
-            self._changes.extend((yield from self._view.next_changes(min(left, LOOK_SECONDS))))
+            self._changes.extend((yield from self._view.next_changes(min(left, POLL_SECONDS))))
         return self._changes.popleft()
 
     def __repr__(self) -> str:
@@ -173,7 +173,7 @@ class AsyncGroupWatch:
 
     async def __anext__(self) -> Change:
         while not self._runner.closed:
-            change = await self.next(LOOK_SECONDS)
+            change = await self.next(POLL_SECONDS)
             if change is not None:
                 return change
         raise StopAsyncIteration

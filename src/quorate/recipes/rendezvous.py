@@ -32,7 +32,7 @@ from quorate.store.views import EventKind
 
 __all__ = ["Party", "Rendezvous"]
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often a waiting party checks by itself, in case the one that should have decided the round has died."""
 
 
@@ -194,7 +194,7 @@ class Rendezvous:
                 left = context.timeout
                 deadline = time.monotonic() + left
             page = yield from wait_for_events(
-                context, self._state_key, self._state_key + b"\0", after, min(left, LOOK_SECONDS)
+                context, self._state_key, self._state_key + b"\0", after, min(left, POLL_SECONDS)
             )
             if page is None:
                 continue
@@ -269,7 +269,7 @@ class Rendezvous:
             if left <= 0:
                 return
             page = yield from wait_for_events(
-                context, self._state_key, self._state_key + b"\0", after, min(left, LOOK_SECONDS)
+                context, self._state_key, self._state_key + b"\0", after, min(left, POLL_SECONDS)
             )
             if page is not None:
                 if page.events or page.compacted:

@@ -31,7 +31,7 @@ from quorate.store import commands
 
 __all__ = ["AsyncLiveRing", "OnChange"]
 
-LOOK_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 5.0
 """How long one query for further changes stays open, and so how old the ring may be without a sign of it."""
 RETRY_SECONDS: Final = 0.25
 """Pause when no node can answer."""
@@ -114,7 +114,7 @@ class RingFollower:
         """Follow the group until this is closed."""
         while not self.closed:
             try:
-                changes = yield from self.view.next_changes(LOOK_SECONDS)
+                changes = yield from self.view.next_changes(POLL_SECONDS)
                 if changes:
                     self._changed.update(dict.fromkeys(change.member.name for change in changes))
                     self._publish()

@@ -47,7 +47,7 @@ from quorate.recipes.options import lease_of
 from quorate.store import commands
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["LOOK_SECONDS", "Delivery", "WorkQueue", "values_of"]
+__all__ = ["POLL_SECONDS", "Delivery", "WorkQueue", "values_of"]
 
 CHUNK_ITEMS: Final = 60
 """Items that are put in one transaction: each has two keys, and a transaction has up to 128 operations."""
@@ -60,7 +60,7 @@ CLAIM_ATTEMPTS: Final = 2
 """Races for an item that a consumer may lose before it joins the line."""
 COUNTS: Final = 4
 """Attempts to count while other consumers acknowledge items."""
-LOOK_SECONDS: Final = 30.0
+POLL_SECONDS: Final = 30.0
 """The long-poll timeout of a wait for items, and of one step of an iteration."""
 TURN_SECONDS: Final = 0.25
 """How long a consumer leaves a free item to each consumer ahead of it."""
@@ -440,7 +440,7 @@ class Consumer:
         """Wait until an item becomes free after a revision. Return False if the wait ended for another reason."""
         start, end = self.name.span(b"i/")
         while (left := self.deadline - time.monotonic()) > 0:
-            page = yield from wait_for_events(self.context, start, end, after, min(left, LOOK_SECONDS))
+            page = yield from wait_for_events(self.context, start, end, after, min(left, POLL_SECONDS))
             if page is None:
                 continue
             if page.compacted or not self._has_session():

@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import final
 
 from quorate.api.core import Core
-from quorate.api.watch import LOOK_SECONDS, Event, WatchedHistory
+from quorate.api.watch import POLL_SECONDS, Event, WatchedHistory
 from quorate.client.flow import seconds
 from quorate.client.keys import Key
 from quorate.recipes.context import ThreadRunner, ThreadWatchRunner
@@ -52,7 +52,7 @@ class Watch:
         while not self._runner.closed:
             if self._history.events:
                 return self._history.take()
-            event = self.next(LOOK_SECONDS)
+            event = self.next(POLL_SECONDS)
             if event is not None:
                 return event
         raise StopIteration

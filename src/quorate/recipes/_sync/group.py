@@ -10,7 +10,7 @@ from quorate.client.flow import seconds
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, ThreadRunner, ThreadWatchRunner
-from quorate.recipes.group import LOOK_SECONDS, GroupChanges, MembershipView, OwnSession, members_of
+from quorate.recipes.group import POLL_SECONDS, GroupChanges, MembershipView, OwnSession, members_of
 from quorate.recipes.group_view import Change, GroupMember
 from quorate.recipes.names import Name
 from quorate.recipes.options import lease_of
@@ -80,7 +80,7 @@ class GroupWatch:
 
     def __next__(self) -> Change:
         while not self._runner.closed:
-            change = self.next(LOOK_SECONDS)
+            change = self.next(POLL_SECONDS)
             if change is not None:
                 return change
         raise StopIteration

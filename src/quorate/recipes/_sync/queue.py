@@ -9,7 +9,7 @@ from typing import final
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.queue import ItemView, ThreadQueue
-from quorate.recipes.work_queue import ACKNOWLEDGED, LOOK_SECONDS, RETURNED, WorkQueue, values_of
+from quorate.recipes.work_queue import ACKNOWLEDGED, POLL_SECONDS, RETURNED, WorkQueue, values_of
 
 __all__ = ["Item", "Queue"]
 
@@ -112,7 +112,7 @@ class Queue(ThreadQueue):
 
     def __next__(self) -> Item:
         while True:
-            item = self.get(LOOK_SECONDS)
+            item = self.get(POLL_SECONDS)
             if item is not None:
                 return item
 
