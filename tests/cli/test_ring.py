@@ -456,8 +456,10 @@ def test_terminal_without_the_characters_gets_ascii(line: str, tmp_path: Path) -
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_closed_or_full_standard_streams_cause_no_traceback() -> None:
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_closed_or_full_standard_streams_cause_no_traceback(unbuffered, monkeypatch) -> None:
     """A shell does this with ``<&-``, ``>&-`` and ``>/dev/full``."""
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
 
     def shell(line: str) -> tuple[int, str]:
         command = ["sh", "-c", f'exec "$0" -m quorate ring {line}', sys.executable]

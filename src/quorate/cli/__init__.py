@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import importlib
 import io
+import os
 import sys
 from typing import Any, Final
 
@@ -87,7 +88,9 @@ class LazyGroup(click.Group):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(errors="backslashreplace")  # characters that the terminal cannot show become escapes
         try:
-            return super().invoke(ctx)
+            result = super().invoke(ctx)
+            sys.stdout.flush()  # here, so that a full disk is reported like any other error
+            return result
         except USAGE_ERRORS as error:
             raise click.UsageError(_message(error)) from error
         except QuorateError as error:
@@ -97,7 +100,17 @@ class LazyGroup(click.Group):
         except OSError as error:
             if error.errno == errno.EPIPE:
                 raise  # the reader closed the pipe, and click exits quietly
+            _drop_unwritable_output()
             raise click.ClickException(_message(error)) from error
+
+
+def _drop_unwritable_output() -> None:
+    """Discard what standard output does not accept. Python would try again at exit, complain, and return 120."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), sys.stdout.fileno())
 
 
 def visible(text: str, *, keep: str = "") -> str:
