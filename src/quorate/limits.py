@@ -1,7 +1,7 @@
 """The fixed limits on the arguments of rings, Raft, keys, values and recipes. Sizes are in bytes.
 
 These are not all bounds of Quorate. The limits that an operator can change are settings of the store. The bounds of
-buffers, queues and :mod:`quorate.app` are defined in the modules that enforce them.
+buffers, queues and ``quorate.app`` are defined in the modules that enforce them.
 
 ``csrc/base.h`` repeats the limits that compiled code needs, and a test checks that both files agree.
 """
