@@ -155,6 +155,12 @@ class _Local(http.client.HTTPConnection):
         self.sock.connect(self.path)
 
 
+def is_listening(path: str) -> bool:
+    """Return whether a Unix socket accepts connections. Its file exists a moment earlier."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0
+
+
 def fetch(path: str, target: str, method: str = "GET") -> tuple[int, bytes]:
     """Send an HTTP request over a Unix socket. Return the status code and the body."""
     connection = _Local(path)

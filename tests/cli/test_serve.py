@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from cli.running import PATIENCE, Command, fetch, until
+from cli.running import PATIENCE, Command, fetch, is_listening, until
 from quorate.cli import main
 from quorate.cli.commands import serve as serve_module
 from quorate.cli.commands.serve.monitor import NodeMonitor
@@ -63,7 +63,7 @@ def test_node_starts_answers_over_http_and_stops(tmp_path: Path) -> None:
 def test_live_answers_before_the_node_has_started(tmp_path: Path) -> None:
     arguments = ("--join", "unix:nobody", "--listen", "unix:a", "--data-dir", "data", "--http", "unix:h")
     with Command("serve", "--name", "a", *arguments, cwd=tmp_path):  # the node waits for an answer of a member
-        until(lambda: os.path.exists("h"))
+        until(lambda: is_listening("h"))
         assert fetch("h", "/live") == (200, b'{"live": true}\n')
         assert fetch("h", "/ready") == (503, b'{"ready": false, "reason": "the node is starting"}\n')
         assert fetch("h", "/metrics")[0] == 503
@@ -87,7 +87,7 @@ def test_node_without_a_quorum_is_live_but_not_ready(tmp_path: Path) -> None:
         "serve", "--name", "b", "--members", members, "--durability", "memory", "--http", "unix:h", cwd=tmp_path
     ) as node:
         node.line("started")
-        until(lambda: os.path.exists("h"))
+        until(lambda: is_listening("h"))
         assert fetch("h", "/live")[0] == 200
         code, text = fetch("h", "/ready")
         assert code == 503
