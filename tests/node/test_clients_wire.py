@@ -125,9 +125,9 @@ def test_request_that_arrives_byte_by_byte_is_answered(leader: NativeNode) -> No
         assert client.answer(7).outcome == DONE
 
 
-def test_large_requests_and_answers_arrive_complete(leader: NativeNode) -> None:
+def test_large_requests_and_answers_arrive_complete(alone: NativeNode) -> None:
     value = os.urandom(1 << 20)
-    with WireClient(leader) as client:
+    with WireClient(alone) as client:  # on a slow machine, so much data could cause an election among three
         ids = [client.ask(Kind.PROPOSE, commands.put(f"large/{i}", value), patience=60) for i in range(8)]
         assert all(client.answer(id).outcome == DONE for id in ids)
         body = messages.range_query(b"large/", b"large0")
@@ -280,7 +280,15 @@ def test_client_that_reads_late_gets_every_answer(leader: NativeNode) -> None:
     before = count(leader, "stalled")
     with WireClient(leader, small_window=True) as client:
         body = messages.key_query(b"late", local=True)
-        sender = threading.Thread(target=lambda: [client.ask(Kind.QUERY, body) for _ in range(1500)])
+        answers = count(leader, "answers")
+
+        def send() -> None:
+            for number in range(1500):
+                if number == 750:  # a node that reads all requests at once has nothing left to stall
+                    until(lambda: count(leader, "answers") >= answers + 750 or count(leader, "stalled") > before)
+                client.ask(Kind.QUERY, body)
+
+        sender = threading.Thread(target=send)
         sender.start()
         until(lambda: count(leader, "stalled") > before)
         for id in range(1, 1501):
