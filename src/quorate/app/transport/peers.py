@@ -296,21 +296,19 @@ class Peers:
                 del self.by_worker[name]
             peer.lost()
 
-        async def greeting() -> tuple[Connection, Challenge]:
+        async def greeting() -> Challenge:
             host, _, port = address.rpartition(":")
-            transport, connection = await loop.create_connection(
-                lambda: Connection(greeted, peer.received, closed), host.strip("[]"), int(port),
-                ssl=None if self.encryption is None else self.encryption.connecting,
-            )  # fmt: skip
-            try:
-                return connection, await challenged
-            except BaseException:
-                transport.close()
-                raise
+            tls = None if self.encryption is None else self.encryption.connecting
+            await loop.create_connection(lambda: connection, host.strip("[]"), int(port), ssl=tls)
+            return await challenged
 
+        connection = Connection(greeted, peer.received, closed)
         try:
-            connection, challenge = await wait_for(greeting(), CONNECT_SECONDS)
-        except (OSError, asyncio.TimeoutError) as error:
+            challenge = await wait_for(greeting(), CONNECT_SECONDS)
+        except BaseException as error:
+            connection.close()  # a cancellation may arrive together with the challenge
+            if not isinstance(error, (OSError, asyncio.TimeoutError)):
+                raise
             why = str(error) or f"no answer within {CONNECT_SECONDS:g} s"
             raise Unreachable(
                 f"cannot reach the worker {name} at {address}: {why}. If it runs in a container, set advertise="

@@ -145,7 +145,7 @@ class Server:
         lost.
         """
         if self._server is not None:
-            self._server.close()
+            await _stop_listening(self._server)
         self._disconnected = asyncio.get_running_loop().create_future()
         for connection, receiver in list(self._connections.items()):
             if connection.open and connection.trusted:
@@ -155,3 +155,14 @@ class Server:
             await asyncio.wait([self._disconnected], timeout=GOODBYE_SECONDS)
         for connection in list(self._connections):
             connection.close()
+
+
+async def _stop_listening(server: asyncio.Server) -> None:
+    """Close a server. asyncio would leave a connection open and unserved if it has accepted it a moment ago."""
+    try:
+        if isinstance(loop := server.get_loop(), asyncio.SelectorEventLoop):
+            for listener in server.sockets:
+                loop.remove_reader(listener.fileno())
+            await asyncio.sleep(0)
+    finally:
+        server.close()

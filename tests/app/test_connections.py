@@ -1,0 +1,48 @@
+"""Connections between workers: whichever side stops at whichever step of a handshake, no socket stays open."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import warnings
+from unittest.mock import Mock
+
+import pytest
+
+from app.rig import until
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.peers import Peers
+from quorate.app.transport.server import Server
+
+
+async def stop_during_handshake(first: str, steps: int) -> bool:
+    """Return whether the handshake had ended before."""
+    server = Server("app", b"secret", lambda connection: Mock())
+    peers = Peers("app", "caller", b"secret", Deadlines(asyncio.get_running_loop()))
+    connecting = asyncio.ensure_future(peers.connect("worker", await server.start("127.0.0.1:0")))
+    for _ in range(steps + 1):
+        await asyncio.sleep(0)
+    has_ended = connecting.done()
+    if first == "worker":
+        await server.stop()
+    peers.close()
+    await asyncio.gather(connecting, return_exceptions=True)
+    if first == "caller":
+        await until(lambda: len(server._connections), 0)
+        await server.stop()
+    return has_ended
+
+
+@pytest.mark.parametrize("first", ["caller", "worker"])
+def test_stop_at_each_step_of_a_handshake_closes_both_ends(first, monkeypatch):
+    monkeypatch.setattr("quorate.app.transport.server.GOODBYE_SECONDS", 0.1)
+    monkeypatch.setattr("quorate.app.transport.server.GREETING_SECONDS", 3600.0)  # which would hide a leak
+    for steps in itertools.count():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            has_ended = asyncio.run(stop_during_handshake(first, steps))
+            gc.collect()
+        assert [str(warning.message) for warning in caught] == [], f"after {steps} steps"
+        if has_ended:
+            break
