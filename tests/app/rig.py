@@ -21,6 +21,7 @@ from quorate.app.admin import operations
 from quorate.app.hosting import agenda, host, neighbor, problems
 from quorate.app.placement import membership, plan
 from quorate.app.state.cluster import ClusterStore
+from quorate.app.transport.server import stop_listening
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
 
@@ -119,7 +120,7 @@ class Link:
         self.is_refusing = True
         self.flowing.set()
         self.reset()
-        self._server.close()
+        await stop_listening(self._server)
         await asyncio.gather(*self._relays)
         self._port.close()
 
@@ -150,7 +151,9 @@ class Link:
         self._callers.add(to_caller)
         with contextlib.closing(to_caller), contextlib.suppress(OSError):
             from_worker, to_worker = await asyncio.open_connection(*self._port.getsockname())
-            await asyncio.gather(self._copy(from_caller, to_worker), self._copy(from_worker, to_caller, is_reply=True))
+            with contextlib.closing(to_worker):  # also if the copying is cancelled before it starts
+                requests = self._copy(from_caller, to_worker)
+                await asyncio.gather(requests, self._copy(from_worker, to_caller, is_reply=True))
 
     async def _copy(self, reader, writer, is_reply=False):
         self._writers.add(writer)

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 
+from quorate.app.transport.server import stop_listening
+
 SYNC = b"S\0\0\0\4"
 """The message that ends a request."""
 
@@ -21,7 +23,7 @@ class Proxy:
         return self
 
     async def __aexit__(self, *exception):
-        self._server.close()
+        await stop_listening(self._server)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

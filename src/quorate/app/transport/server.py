@@ -22,7 +22,7 @@ from quorate.app.transport.wire import (
 )
 from quorate.errors import ConfigError
 
-__all__ = ["Receiver", "Server"]
+__all__ = ["Receiver", "Server", "stop_listening"]
 
 GOODBYE_SECONDS: Final = 5.0
 """How long peers may take to close their connections after the goodbye."""
@@ -145,7 +145,7 @@ class Server:
         lost.
         """
         if self._server is not None:
-            await _stop_listening(self._server)
+            await stop_listening(self._server)
         self._disconnected = asyncio.get_running_loop().create_future()
         for connection, receiver in list(self._connections.items()):
             if connection.open and connection.trusted:
@@ -157,7 +157,7 @@ class Server:
             connection.close()
 
 
-async def _stop_listening(server: asyncio.Server) -> None:
+async def stop_listening(server: asyncio.Server) -> None:
     """Close a server. asyncio would leave a connection open and unserved if it has accepted it a moment ago."""
     try:
         if isinstance(loop := server.get_loop(), asyncio.SelectorEventLoop):
