@@ -70,7 +70,7 @@ class Chore(NamedTuple):
     def action(self) -> str:
         """What ``quorate app status`` calls the chore."""
         name = self.name.decode(errors="replace")
-        return {"reminder": f"on_reminder({name!r})", "message": f"send {name[:8]}"}.get(self.kind, "sweep")
+        return {"reminder": f"on_reminder({name!r})", "message": f"send (pair {name[:8]})"}.get(self.kind, "sweep")
 
 
 @final
