@@ -6,12 +6,17 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 import quorate.app as q
 from app.rig import Counter, Gate, rigged, until
 from quorate import CallFailed, ConnectionLost, LimitExceeded, NoQuorum, NotHappened, Overloaded
 from quorate.app.state import view
+from quorate.app.state.changes import Changes
+from quorate.app.state.head import EMPTY, Result, decode_head, encode_head
+from quorate.app.state.messages import StoredMessage
+from quorate.app.state.store import Address
 
 
 async def run_ahead(rig, **fate):
@@ -45,6 +50,39 @@ async def run_ahead(rig, **fate):
 async def test_calls_behind_a_commit_share_the_next_one(rig):
     assert await run_ahead(rig) == (list(range(1, 11)), 10, [])
     assert len(rig.store.commits) == 2
+
+
+@rigged
+async def test_hot_key_stores_each_result_and_drops_those_that_callers_have_received(rig):
+    @rig.app.sharded(slots=1, pipeline=True)
+    class Hits(Counter): ...
+
+    async def keep_adding():
+        for _ in range(20):
+            await Hits.at("a").add(1)
+
+    await rig.start(tapped=True)
+    await asyncio.gather(*(keep_adding() for _ in range(16)))
+    heads = [decode_head(commit.head) for commit in rig.store.commits]
+    assert len(heads) < 320, "calls were merged"
+    stored = 0
+    for head in heads:
+        totals = {msgspec.msgpack.decode(result.value) for result in head.results}
+        assert totals >= set(range(stored + 1, msgspec.msgpack.decode(head.value[0]) + 1))
+        stored = max(totals)
+    assert stored == 320
+    await Hits.at("a").add(1)
+    assert len(decode_head(rig.store.commits[-1].head).results) == 1
+
+
+@pytest.mark.parametrize("size", [0, 10, 70_000])
+def test_growth_of_a_head_is_never_underestimated(size):
+    value = msgspec.Raw(msgspec.msgpack.encode(bytes(size)))
+    result = Result("c" * 49, 2**60, 1.0, value, 2**60, bytes(8))
+    changes = Changes(schema=2**40, value=(value,), results=(result,), has_bundle=True, spilled_until=1.0)
+    changes.generations["m" * 100] = 2**40
+    changes.messages.append(StoredMessage("id", "Hits", b"b", "", "add", b"", 2e9))
+    assert changes.growth() >= len(encode_head(changes.apply(Address("Hits", 0, b"a"), EMPTY)))
 
 
 @pytest.mark.parametrize(("error", "is_stored"), [(NoQuorum, False), (ConnectionLost, False), (ConnectionLost, True)])

@@ -197,6 +197,7 @@ class Method:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
         self._names: Final = [parameter.name for parameter in self._parameters]
+        self._defaults: Final = {one.name: one.default for one in self._parameters if one.default is not one.empty}
         self._keywords: Final = [
             parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY
         ]
@@ -268,13 +269,13 @@ class Method:
             raise InvalidArgument(f"{self.shown} takes {len(self._names)} arguments, not {len(arguments)}")
         values = list(arguments)
         unused = dict(named)
-        for parameter in self._parameters[len(arguments) :]:
-            if parameter.name in unused:
-                values.append(unused.pop(parameter.name))
-            elif parameter.default is not parameter.empty:
-                values.append(parameter.default)
+        for name in self._names[len(arguments) :]:
+            if name in unused:
+                values.append(unused.pop(name))
+            elif name in self._defaults:
+                values.append(self._defaults[name])
             else:
-                raise InvalidArgument(f"{self.shown}: the argument {parameter.name!r} is missing")
+                raise InvalidArgument(f"{self.shown}: the argument {name!r} is missing")
         if unused:
             names = ", ".join(self._names) or "none"
             raise InvalidArgument(

@@ -16,6 +16,8 @@ Entries: TypeAlias = dict[tuple[Kind, bytes], Entry]
 
 SWEEP_HEAD: Final = b"head"
 """The name of the entry that sweeps a head. Other sweeps are named after the prefix of a cleared map."""
+COUNTER_BYTES: Final = 64
+"""More than the fields of a head take besides its value, results and generations."""
 
 
 @final
@@ -53,6 +55,11 @@ class Changes:
         if any(entry.value is not None and entry.kind in ("item", "reminder") for entry in entries):
             return False
         return "value" in self.fields or any(entry.value is None or entry.kind == "sweep" for entry in entries)
+
+    def growth(self) -> int:
+        """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
+        parts = (self.fields.get("value"), self.fields.get("results", ())[-1:], self.generations)
+        return len(msgspec.msgpack.encode(parts)) + COUNTER_BYTES
 
     def apply(self, address: Address, head: Head) -> Head:
         """Return the new head, and add the entries that follow from it."""

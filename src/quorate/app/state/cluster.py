@@ -21,7 +21,7 @@ import struct
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Container, Sequence
-from typing import Any, Final, NamedTuple, cast, final, get_args
+from typing import Any, Final, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 import msgspec
@@ -29,7 +29,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.model.context import current
-from quorate.app.model.slots import SlotId, claim_key
+from quorate.app.model.slots import Slot, SlotId, claim_key
 from quorate.app.state.reserve import warn_full
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
 from quorate.client.flow import Flow
@@ -61,7 +61,7 @@ _TIME: Final = struct.Struct(">d")
 _log = logging.getLogger("quorate.app")
 
 
-class _Request(NamedTuple):
+class _Request(msgspec.Struct):
     commit: Commit
     timeout: float
     future: asyncio.Future[int]
@@ -231,11 +231,12 @@ class ClusterStore:
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
             if isinstance(error, InvalidArgument):  # too many operations, or too long a row
                 failure = LimitExceeded(str(error))
-            for _, _, future in group:
-                if not future.done():
-                    future.set_exception(copy.copy(failure))  # callers add their key to the message
+            for request in group:
+                if not request.future.done():
+                    request.future.set_exception(copy.copy(failure))  # callers add their key to the message
             return
-        for commit, _, future in group:
+        for request in group:
+            commit, future = request.commit, request.future
             if not future.done():
                 future.set_result(commit.version if commit.head is None else revision if commit.head else 0)
 
@@ -244,9 +245,11 @@ class ClusterStore:
         core, prefix = self._client._core, self._client._core.prefix
         conditions: list[bytes] = []
         writes: list[bytes] = []
-        for commit, _, _ in group:
-            address, head = commit.address, prefix + _head_row(commit.address)
-            conditions += (_fence(prefix, commit), commands.compare(head, "mod_revision", "==", commit.version))
+        for request in group:
+            commit, address = request.commit, request.commit.address
+            head = prefix + _head_row(address)
+            fence = _fence(prefix, address.component, address.slot, commit.epoch)
+            conditions += (fence, commands.compare(head, "mod_revision", "==", commit.version))
             if commit.head is not None:
                 writes.append(commands.do_put(head, commit.head) if commit.head else commands.do_delete(head))
             for entry in commit.entries:
@@ -313,9 +316,9 @@ class ClusterRows:
             raise Rejected("another command has started to change the state of the app: let that one finish")
 
 
-def _fence(prefix: bytes, commit: Commit) -> bytes:
-    claim = claim_key(commit.address.component, commit.address.slot)
-    return commands.compare(prefix + claim.encode(), "create_revision", "==", commit.epoch)
+@functools.lru_cache(maxsize=4096)
+def _fence(prefix: bytes, component: str, slot: Slot, epoch: int) -> bytes:
+    return commands.compare(prefix + claim_key(component, slot).encode(), "create_revision", "==", epoch)
 
 
 def _head_row(address: Address) -> bytes:

@@ -72,6 +72,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """
         number, is_late = call_id.number, False
         for result in self.results:
+            if result.number < number:  # and so is its `lowest`
+                continue
             if result.number == number and result.caller == call_id.caller:
                 return result
             if result.lowest > number and result.caller.partition("/")[0] == call_id.caller.partition("/")[0]:

@@ -112,11 +112,13 @@ class SlotState:
 class Batch:
     """One commit that is in flight or waits for its turn."""
 
-    __slots__ = ("callbacks", "data", "entries", "head", "is_deletion", "is_open", "size")
+    __slots__ = ("callbacks", "data", "entries", "head", "is_deletion", "is_open", "size", "writes_head")
 
     def __init__(self, head: Head) -> None:
         self.head = head
+        self.writes_head = False
         self.data: bytes | None = None
+        """The bytes of the new head. A head that further changes may replace is encoded only when it is sent."""
         self.entries: Entries = {}
         self.size = 0
         self.is_deletion = True
@@ -151,7 +153,7 @@ class KeyState:
         self.latest = EMPTY
         """The head after all pending commits."""
         self.size = 0
-        """The size of the latest head in bytes."""
+        """The size of the latest head in bytes, or more if changes were merged into it."""
         self.failures = 0
         """The number of failed commits. Whatever was read before it last changed may be wrong."""
         self.queue: list[Batch] = []
@@ -245,6 +247,10 @@ class KeyState:
         await self.load()
         await self.submit(changes).wait()
 
+    def is_merging(self) -> bool:
+        """Return whether a new head waits for its commit, so that the next one will probably replace it."""
+        return bool(self.queue) and self.queue[-1].is_open and self.queue[-1].writes_head
+
     def submit(self, changes: Changes, *, merge: bool = False) -> Batch:
         """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
 
@@ -256,34 +262,40 @@ class KeyState:
         if len(changes.entries) > self.slot.storage.store.entries_max:
             batch = self._bundle(head, changes)
         else:
-            batch = self._enqueue(head, changes.entries, changes.is_deletion)
+            growth = changes.growth() if not was_idle and self.is_merging() else None
+            batch = self._enqueue(head, changes.entries, changes.is_deletion, growth)
         if was_idle and merge:
             asyncio.get_running_loop().call_soon(self._send)
         elif was_idle:
             self._send()
         return batch
 
-    def _enqueue(self, head: Head, entries: Entries, is_deletion: bool) -> Batch:
+    def _enqueue(self, head: Head, entries: Entries, is_deletion: bool, growth: int | None = None) -> Batch:
         store, data = self.slot.storage.store, None
+        size_max = store.value_max // 2
         size = sum(len(entry.value or b"") for entry in entries.values()) if entries else 0
-        if head is not self.latest:
-            data = encode_head(head)
-            self.latest, self.size = head, len(data)
         batch = self.queue[-1] if self.queue else None
+        if is_new := head is not self.latest:
+            if batch is not None and growth is not None and batch.size + size + self.size + growth <= size_max:
+                self.size += growth
+            else:
+                data = encode_head(head)
+                self.size = len(data)
+            self.latest = head
         if (
             batch is None
             or not batch.is_open
             or len(batch.entries) + len(entries) > store.entries_max
-            or batch.size + size + self.size > store.value_max // 2
+            or batch.size + size + self.size > size_max
         ):
             batch = Batch(head)
             self.queue.append(batch)
-        if data is not None:
-            batch.head, batch.data = head, data
+        if is_new:
+            batch.head, batch.data, batch.writes_head = head, data, True
         batch.entries.update(entries)
         batch.size += size
         batch.is_deletion &= is_deletion
-        batch.is_open = self.size <= store.value_max // 2  # a head that may be refused takes no other change with it
+        batch.is_open = self.size <= size_max  # a head that may be refused takes no other change with it
         return batch
 
     def _bundle(self, head: Head, changes: Changes) -> Batch:
@@ -326,10 +338,13 @@ class KeyState:
     def _send(self) -> None:
         batch = self.queue[0]
         batch.is_open = False
+        if batch.writes_head and batch.data is None:
+            batch.data = encode_head(batch.head)
         entries = list(batch.entries.values())
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
         try:
-            future: asyncio.Future[int] = asyncio.ensure_future(self.slot.storage.store.commit(commit))
+            sent = self.slot.storage.store.commit(commit)
+            future: asyncio.Future[int] = sent if type(sent) is asyncio.Future else asyncio.ensure_future(sent)
         except Exception as error:
             future = asyncio.Future()
             future.set_exception(error)

@@ -47,6 +47,10 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
     expires = now + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
     result = Result(call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest)
     if call_id.number:
+        # A hot key has a result for each waiting caller, so only the first call of a commit drops outdated ones.
+        if state.is_merging() and _fit(state, changes, results := (*head.results, result)):
+            changes.fields["results"] = results
+            return
         results = head.results_with(result, now)
         if _fit(state, changes, results) or not await _can_spill(state):
             changes.fields["results"] = results

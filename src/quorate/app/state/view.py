@@ -152,7 +152,7 @@ class StateView(State):
         if not self.key.is_loaded:
             await self.prepare()
         changes = self.edit()
-        changes.fields.update(schema=self.definition.cls.schema, value=value)
+        changes.fields["schema"], changes.fields["value"] = self.definition.cls.schema, value
         await self.save(changes)
 
     def _is_in_memory(self) -> bool:
