@@ -1,5 +1,6 @@
 """`app.connect_sync()`: what threads see when the connection is closed under them."""
 
+import _thread
 import asyncio
 import threading
 from concurrent.futures import Future
@@ -51,3 +52,16 @@ def test_call_that_loses_the_race_with_close_is_refused(url):
         connection = running._current()  # as another thread has just done
     with pytest.raises(ConfigError, match="not connected"):
         connection.run(asyncio.sleep(0))
+
+
+def test_call_notices_a_signal_that_does_not_wake_its_thread(url):
+    outlasted = []
+
+    async def interrupt():
+        await asyncio.sleep(0.05)  # the caller probably sleeps by then
+        _thread.interrupt_main()
+        outlasted.append(await asyncio.sleep(PATIENCE))
+
+    with app.connect_sync(url) as running, pytest.raises(KeyboardInterrupt):
+        running.call(interrupt())
+    assert not outlasted

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import gc
+import threading
 import weakref
 
 import pytest
@@ -42,3 +44,29 @@ def test_error_is_raised_with_its_attributes() -> None:
         with pytest.raises(NotLeader, match="the leader is b") as raised:
             reply.wait()
         assert raised.value.leader == "b"
+
+
+def test_wait_notices_a_signal_that_does_not_wake_its_thread() -> None:
+    """Such a signal has reached another thread, or this one just before it slept."""
+    reply = Reply[int]()
+    interrupt = threading.Timer(0.05, _thread.interrupt_main)
+    give_up = threading.Timer(60.0, reply.set, [1])
+
+    def wait() -> None:
+        interrupt.start()
+        reply.wait()
+
+    give_up.start()
+    with pytest.raises(KeyboardInterrupt):
+        wait()
+    give_up.cancel()
+    assert not reply.done
+
+
+def test_wait_that_is_longer_than_its_slices_ends_at_its_timeout() -> None:
+    reply = Reply[int](0.6)
+    with pytest.raises(RequestTimeout, match="no answer yet"):
+        Reply[int]().wait(0.3)
+    with pytest.raises(RequestTimeout, match="did not answer in time"):
+        reply.wait()
+    assert reply.done

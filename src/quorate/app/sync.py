@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import dataclasses
 import os
 import threading
@@ -16,6 +17,7 @@ from typing import Any, Final, TypeVar, final
 
 from quorate.app.calling.reference import Reference
 from quorate.app.running import Running
+from quorate.client.flow import SIGNAL_SECONDS
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["SyncRunning"]
@@ -116,6 +118,9 @@ class _Connection:
                 raise ConfigError(NOT_CONNECTED)
             future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
+            while not future.done():
+                with contextlib.suppress(concurrent.futures.TimeoutError):
+                    future.exception(SIGNAL_SECONDS)
             return future.result()
         except concurrent.futures.CancelledError:
             if self._is_stopping:

@@ -13,12 +13,11 @@ import _thread
 import copy
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from quorate.client.flow import Flow, Pause, Step
+from quorate.client.flow import SIGNAL_SECONDS, Flow, Pause, Step
 from quorate.engine.slot import Slot
 from quorate.errors import RequestTimeout
 
@@ -94,18 +93,22 @@ class Reply(Generic[T]):
     def wait(self, timeout: float | None = None) -> T:
         """Return the answer or raise its error; see :class:`~quorate.client.flow.Answer`."""
         if not self.done:
-            left = self.until - time.monotonic()
-            seconds = left if timeout is None else min(left, timeout)
-            if self._gate.acquire(timeout=min(max(seconds, 0.0), threading.TIMEOUT_MAX)):
-                self._gate.release()  # for the next waiting thread
-            elif timeout is None or left <= timeout:
+            until = self.until if timeout is None else min(self.until, time.monotonic() + timeout)
+            if not self._pass_gate(until):
+                if until < self.until:
+                    raise RequestTimeout("there is no answer yet")
                 self.expire()
-            else:
-                raise RequestTimeout("there is no answer yet")
         if self.error is not None:
             raise _copy_of(self.error)
         value: T = self._value
         return value
+
+    def _pass_gate(self, until: float) -> bool:
+        while not self._gate.acquire(timeout=min(max(until - time.monotonic(), 0.0), SIGNAL_SECONDS)):
+            if time.monotonic() >= until:
+                return False
+        self._gate.release()  # for the next waiting thread
+        return True
 
     def attach(self, completions: Any, attached: Any) -> None:
         """Pass the answer to an asyncio future; see :class:`~quorate.client.flow.Answer`."""
