@@ -39,7 +39,7 @@ SCRIPT = BENCH / "app.py"
 PAYLOAD = b"x" * 100
 OUTSTANDING = 256
 FRAME_MESSAGES_MAX = 64
-"""As in the framework."""
+"""As in the framework, except for its first two frames of a pass."""
 SLOTS = (256, 1024)
 CALM_SECONDS = 0.5
 """About as long as a worker needs to join. The longest call in this time without a move is the baseline."""

@@ -160,6 +160,8 @@ async def fill(url: str, store: str, keys: int) -> None:
                     for key in page[::5]
                 ]
                 await state.restore(rows)
+                if (done := start + len(page)) % 500_000 == 0 or done == keys:
+                    print(f"stored {done:,} of {keys:,} keys", file=sys.stderr)
 
 
 async def take_over(url: str, store: str, keys: str) -> None:

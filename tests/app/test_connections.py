@@ -1,4 +1,4 @@
-"""Connections between workers: whichever side stops at whichever step of a handshake, no socket stays open."""
+"""Connections between workers: their frames, and a stop at each step of a handshake."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import itertools
 import warnings
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from app.rig import until
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
+from quorate.app.transport.wire import Connection, End
 
 
 async def stop_during_handshake(first: str, steps: int) -> bool:
@@ -46,3 +48,16 @@ def test_stop_at_each_step_of_a_handshake_closes_both_ends(first, monkeypatch):
         assert [str(warning.message) for warning in caught] == [], f"after {steps} steps"
         if has_ended:
             break
+
+
+def test_each_pass_begins_with_a_short_frame():
+    async def send_bursts():
+        connection, transport = Connection(Mock(), Mock(), Mock()), Mock()
+        connection.connection_made(transport)
+        for count in 200, 20:
+            for id in range(count):
+                connection.send(End(id))
+            await asyncio.sleep(0)
+        return [len(msgspec.msgpack.decode(call.args[0][4:])) for call in transport.write.call_args_list]
+
+    assert asyncio.run(send_bursts()) == [16, 32, 64, 64, 24, 16, 4]

@@ -88,7 +88,8 @@ class Turns:
 
         Raises Overloaded if too many wait.
         """
-        if eager and self.is_open and not (self._running or self.waiting or self._uncommitted):
+        is_free = eager and self.is_open and not (self._running or self.waiting)
+        if is_free and (not self._uncommitted or self._may_start(invocation)):
             self._start(invocation)
             return
         if len(self.waiting) >= QUEUE_MAX:

@@ -80,6 +80,8 @@ class ClusterStore:
         self._requests: deque[_Request] = deque()
         self._transactions: set[asyncio.Future[None]] = set()
         self._is_flush_due = False
+        self._is_busy = False
+        """Whether the last commits came together. If so, the next ones probably do too."""
 
     def _timeout(self) -> float:
         """Return the client's timeout, or the time that the running call has left if that is longer."""
@@ -184,7 +186,7 @@ class ClusterStore:
         future: asyncio.Future[int] = self._loop.create_future()
         self._requests.append(_Request(commit, self._timeout(), future))
         if not self._is_flush_due:
-            if self._transactions:
+            if self._transactions or self._is_busy:
                 self._is_flush_due = True
                 self._loop.call_soon(self._flush)
             else:  # a single commit does not wait for others
@@ -193,6 +195,8 @@ class ClusterStore:
 
     def _flush(self) -> None:
         self._is_flush_due = False
+        if self._requests:
+            self._is_busy = len(self._requests) > 1
         while self._requests and len(self._transactions) < TRANSACTIONS_MAX:
             self._start(self._next_group())
 

@@ -59,8 +59,10 @@ GREETING_SECONDS: Final = 5.0
 PART_BYTES: Final = 65_536
 FRAME_BYTES_MAX: Final = 2 * PART_BYTES + 16
 """Longest frame: a message is added as long as the frame is not longer than a part."""
+FIRST_FRAME_MESSAGES: Final = 16
 FRAME_MESSAGES_MAX: Final = 64
-"""Highest number of messages in a frame. The peer begins with the first frame while this process makes the next one."""
+"""The most messages in a frame. The first frame of a pass is short, and each further one twice as long, so that the
+peer works on one while this process makes the next."""
 SEND_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
 """If more bytes wait for a slow peer, calls to it are refused, and calls from it wait."""
 READ_BYTES: Final = 65_536
@@ -248,6 +250,7 @@ class Connection(asyncio.BufferedProtocol):
         """Encoded messages for the next frame."""
         self._size = 0
         """Size of these messages."""
+        self._frame_messages = FIRST_FRAME_MESSAGES
         self._long: deque[tuple[int, memoryview]] = deque()
         self._long_bytes = 0
         self._long_number = 0
@@ -309,7 +312,8 @@ class Connection(asyncio.BufferedProtocol):
                 self._check_room()
             self._messages.append(data)
             self._size += len(data)
-            if self._size > PART_BYTES or len(self._messages) >= FRAME_MESSAGES_MAX:
+            if self._size > PART_BYTES or len(self._messages) >= self._frame_messages:
+                self._frame_messages = min(2 * self._frame_messages, FRAME_MESSAGES_MAX)
                 self._write()
         if not self._flushing:
             if now:
@@ -364,7 +368,7 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.write(frame)
 
     def _flush(self) -> None:
-        self._flushing = False
+        self._flushing, self._frame_messages = False, FIRST_FRAME_MESSAGES
         if self._messages:
             self._write()
         if self._long:
