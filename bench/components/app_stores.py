@@ -6,8 +6,8 @@ growth  Two apps side by side, one with --keys keys and a fifth as many reminder
         call goes to a key that is not active. A takeover lasts from the start of `app.run()` until each slot has stored
         a call.
 
-It starts PostgreSQL with its default settings, fsync included. On a busy machine, look at the processor time, which
-includes that of PostgreSQL. Prints Markdown, or JSON with --json.
+It starts PostgreSQL with its default settings, fsync included. On a busy machine, look at the processor time of
+a call. Prints Markdown, or JSON with --json.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ async def serve(url: str, store: str) -> None:
         await asyncio.to_thread(sys.stdin.read)
 
 
-async def saturate(call: Call, seconds: float, processes: list[int]) -> dict[str, float]:
+async def saturate(call: Call, seconds: float, ours: list[int], servers: list[int]) -> dict[str, float]:
+    def used() -> list[float]:
+        return [sum(map(processor_seconds, processes)) for processes in (ours, servers)]
+
     async def repeat(key: str) -> int:
         count = 0
         while time.perf_counter() < start + seconds:
@@ -90,10 +93,11 @@ async def saturate(call: Call, seconds: float, processes: list[int]) -> dict[str
             count += 1
         return count
 
-    used, start = sum(map(processor_seconds, processes)), time.perf_counter()
+    before, start = used(), time.perf_counter()
     count = sum(await asyncio.gather(*(repeat(str(number)) for number in range(CALLERS))))
-    elapsed, used = time.perf_counter() - start, sum(map(processor_seconds, processes)) - used
-    return {"calls a second": count / elapsed, "processor µs a call": used / count * 1e6}
+    elapsed = time.perf_counter() - start
+    python, database = ((late - early) / count * 1e6 for early, late in zip(before, used(), strict=True))
+    return {"calls a second": count / elapsed, "µs of Python": python, "µs of PostgreSQL": database}
 
 
 async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -> Figures:
@@ -132,14 +136,16 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
             "Quorate, callers in another process": call_remote,
         }
         for call in calls.values():
-            await saturate(call, seconds, [])
+            await saturate(call, seconds, [], [])
         servers = postgres.sql(
             "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type !~ 'vacuum'"
         )
         samples = Samples()
         for _ in range(rounds):
             for name, call in calls.items():
-                samples.add(name, await saturate(call, seconds, [os.getpid(), worker.pid, *map(int, servers.split())]))
+                samples.add(
+                    name, await saturate(call, seconds, [os.getpid(), worker.pid], [*map(int, servers.split())])
+                )
     return samples.medians()
 
 
