@@ -2,6 +2,8 @@
 
 import _thread
 import asyncio
+import os
+import signal
 import threading
 from concurrent.futures import Future
 
@@ -10,6 +12,7 @@ import pytest
 import quorate.app as q
 from cli.running import PATIENCE
 from quorate import ConfigError, Indeterminate
+from quorate.cli.processes.signals import handling
 
 app = q.App("threads")
 
@@ -65,3 +68,16 @@ def test_call_notices_a_signal_that_does_not_wake_its_thread(url):
     with app.connect_sync(url) as running, pytest.raises(KeyboardInterrupt):
         running.call(interrupt())
     assert not outlasted
+
+
+def test_call_passes_on_the_timeout_that_a_signal_handler_raises(url):
+    def time_out(*_):
+        raise TimeoutError("by the handler")
+
+    async def signal_the_caller():
+        await asyncio.sleep(0.05)  # the caller probably sleeps by then
+        os.kill(os.getpid(), signal.SIGUSR1)
+        await asyncio.sleep(PATIENCE)
+
+    with handling([signal.SIGUSR1], time_out), app.connect_sync(url) as running, pytest.raises(TimeoutError):
+        running.call(signal_the_caller())

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import dataclasses
 import os
 import threading
@@ -118,9 +117,10 @@ class _Connection:
                 raise ConfigError(NOT_CONNECTED)
             future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
-            while not future.done():
-                with contextlib.suppress(concurrent.futures.TimeoutError):
-                    future.exception(SIGNAL_SECONDS)
+            ended = threading.Event()
+            future.add_done_callback(lambda _: ended.set())
+            while not ended.wait(SIGNAL_SECONDS):
+                pass
             return future.result()
         except concurrent.futures.CancelledError:
             if self._is_stopping:
