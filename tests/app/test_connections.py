@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import time
 import warnings
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from app.rig import until
+from app.rig import PATIENCE, until
+from quorate import Moved
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import Connection, End
+from quorate.app.transport.wire import Call, Connection, End
 
 
 async def stop_during_handshake(first: str, steps: int) -> bool:
@@ -61,3 +63,20 @@ def test_each_pass_begins_with_a_short_frame():
         return [len(msgspec.msgpack.decode(call.args[0][4:])) for call in transport.write.call_args_list]
 
     assert asyncio.run(send_bursts()) == [16, 32, 64, 64, 24, 16, 4]
+
+
+def test_stop_that_is_cancelled_at_once_has_said_goodbye():
+    async def cancel_stop():
+        server = Server("app", b"secret", lambda connection: Mock())
+        peers = Peers("app", "caller", b"secret", Deadlines(asyncio.get_running_loop()))
+        peer = await peers.connect("worker", await server.start("127.0.0.1:0"))
+        await until(lambda: all(connection.trusted for connection in server._connections))
+        answer = peer.ask(Call(0, "Cart.add", b"", 0, 0, 0.0, b""), time.monotonic() + PATIENCE)
+        stopping = asyncio.ensure_future(server.stop())
+        await asyncio.sleep(0)
+        stopping.cancel()
+        assert isinstance(await answer, Moved)
+        peers.close()
+        await until(lambda: len(server._connections), 0)
+
+    asyncio.run(cancel_stop())

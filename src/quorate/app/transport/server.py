@@ -144,13 +144,13 @@ class Server:
         The peers then close their connections. If this side closed them with unread calls, the goodbye could be
         lost.
         """
-        if self._server is not None:
-            await stop_listening(self._server)
         self._disconnected = asyncio.get_running_loop().create_future()
         for connection, receiver in list(self._connections.items()):
             if connection.open and connection.trusted:
                 receiver.leave()
                 connection.send_last(End(0))
+        if self._server is not None:
+            await stop_listening(self._server)
         if self._connections:
             await asyncio.wait([self._disconnected], timeout=GOODBYE_SECONDS)
         for connection in list(self._connections):
