@@ -247,9 +247,12 @@ class KeyState:
         await self.load()
         await self.submit(changes).wait()
 
-    def is_merging(self) -> bool:
-        """Return whether a new head waits for its commit, so that the next one will probably replace it."""
-        return bool(self.queue) and self.queue[-1].is_open and self.queue[-1].writes_head
+    def waiting_result(self) -> Result | None:
+        """Return the last result that waits for a commit which further changes may join."""
+        if not (self.queue and self.queue[-1].is_open and self.latest.results):
+            return None
+        before = self.queue[-2].head if len(self.queue) > 1 else self.committed
+        return None if self.latest.results is before.results else self.latest.results[-1]
 
     def submit(self, changes: Changes, *, merge: bool = False) -> Batch:
         """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
@@ -262,7 +265,7 @@ class KeyState:
         if len(changes.entries) > self.slot.storage.store.entries_max:
             batch = self._bundle(head, changes)
         else:
-            growth = changes.growth() if not was_idle and self.is_merging() else None
+            growth = changes.growth() if not was_idle and self.queue[-1].is_open else None
             batch = self._enqueue(head, changes.entries, changes.is_deletion, growth)
         if was_idle and merge:
             asyncio.get_running_loop().call_soon(self._send)

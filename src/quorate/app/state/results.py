@@ -18,7 +18,7 @@ from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
 from quorate.errors import Unsupported
 
-__all__ = ["find_result", "keep_result"]
+__all__ = ["find_result", "keep_result", "make_room"]
 
 RESULTS_MAX: Final = 2000
 """The most results in one head."""
@@ -47,8 +47,9 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
     expires = now + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
     result = Result(call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest)
     if call_id.number:
-        # A hot key has a result for each waiting caller, so only the first call of a commit drops outdated ones.
-        if state.is_merging() and _fit(state, changes, results := (*head.results, result)):
+        # A hot key has a result for each waiting call. Of a caller's calls in a row, only the first drops old ones.
+        previous = state.waiting_result() if len(value) <= OVERHEAD_BYTES else None
+        if previous and previous.caller == result.caller and _fit(state, changes, results := (*head.results, result)):
             changes.fields["results"] = results
             return
         results = head.results_with(result, now)
@@ -59,7 +60,39 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
             return
         changes.fields["results"] = tuple(kept for kept in head.results if kept.expires > now)
         changes.fields["spilled_until"] = max(head.spilled_until, expires)
-    changes.add(Entry("result", _name(call_id), msgspec.msgpack.encode(result), expires))
+    changes.add(_entry(result))
+
+
+async def make_room(state: KeyState, value_bytes: int) -> None:
+    """Move large results from the head into entries, if a new value would not fit beside them.
+
+    This takes commits of its own, because the results and the value together may be too large for one.
+    """
+    store = state.slot.storage.store
+    room = store.value_max - value_bytes - OVERHEAD_BYTES
+    while room >= 0 and len(msgspec.msgpack.encode(state.latest.results)) > room and await _can_spill(state):
+        await state.load()
+        head = state.latest
+        large = [result for result in head.results if len(result.value) > OVERHEAD_BYTES][: store.entries_max - 1]
+        if not large:
+            return
+        moved = set(map(id, large))
+        changes = Changes(
+            *map(_entry, large),
+            results=tuple(_stand_in(result) if id(result) in moved else result for result in head.results),
+            spilled_until=max(head.spilled_until, *(result.expires for result in large)),
+        )
+        await state.slot.storage.read(state.commit(changes))
+
+
+def _stand_in(result: Result) -> Result:
+    """Return what stays in the head of a moved result: it matches no call, but still refuses late copies."""
+    root = result.caller.partition("/")[0]
+    return Result(f"{root}/", result.number, result.expires, msgspec.Raw(b"\xc0"), result.lowest)
+
+
+def _entry(result: Result) -> Entry:
+    return Entry("result", _name(result), msgspec.msgpack.encode(result), result.expires)
 
 
 def _fit(state: KeyState, changes: Changes, results: tuple[Result, ...]) -> bool:
@@ -80,5 +113,5 @@ async def _can_spill(state: KeyState) -> bool:
     return True
 
 
-def _name(call_id: CallId) -> bytes:
+def _name(call_id: CallId | Result) -> bytes:
     return f"{call_id.caller}.{call_id.number}".encode()

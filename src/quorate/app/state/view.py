@@ -24,6 +24,7 @@ from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import Head
 from quorate.app.state.key import Batch, KeyState
 from quorate.app.state.messages import StoredMessage
+from quorate.app.state.results import make_room
 from quorate.app.state.store import Entry
 from quorate.client.keys import prefix_end
 from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
@@ -151,6 +152,8 @@ class StateView(State):
             return
         if not self.key.is_loaded:
             await self.prepare()
+        if value and self.key.size + len(value[0]) > self.key.slot.storage.store.value_max // 2:
+            await self.prepare(value_bytes=len(value[0]))
         changes = self.edit()
         changes.fields["schema"], changes.fields["value"] = self.definition.cls.schema, value
         await self.save(changes)
@@ -218,12 +221,15 @@ class StateView(State):
 
     # Writing in the current context: prepare(), edit(), save()
 
-    async def prepare(self, feature: str = "") -> None:
-        """Load the key for a write, and enable the feature that the write needs."""
+    async def prepare(self, feature: str = "", *, value_bytes: int = 0) -> None:
+        """Load the key for a write, enable the feature that it needs, and make room for a large value."""
         try:
             if feature:
                 await self.key.slot.storage.require(feature)
             await self.key.load()
+            if value_bytes:
+                await make_room(self.key, value_bytes)
+                await self.key.load()  # another commit may have failed meanwhile
         except (QuorateError, asyncio.CancelledError) as error:
             if not isinstance(error, Unsupported):  # a program may do without the feature
                 self.mark_stale()
