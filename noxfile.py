@@ -101,4 +101,4 @@ def wheel(session: nox.Session) -> None:
 @nox.session
 def git_url(session: nox.Session) -> None:
     """Install the last commit from a git URL, and run the main job."""
-    run_main_job(session, f"git+{TREE.as_uri()}")
+    run_main_job(session, TREE.as_uri().replace("file://", "git+file://localhost", 1))  # older pips need a host
