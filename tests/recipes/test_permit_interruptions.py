@@ -66,8 +66,8 @@ while counts["interrupted"] < wanted:
         signal.setitimer(signal.ITIMER_REAL, 0.00001 + draw.random() * within)
         with ours() as held:
             assert held.held
-            while draw.random() < 0.9:
-                pass
+            # Not a `while`: on Python 3.12 and 3.13, an interruption at its jump back skips all handlers.
+            sum(draw.random() for _ in range(draw.randrange(20)))
         armed = False
         counts["whole"] += 1
         within *= 0.95

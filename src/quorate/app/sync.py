@@ -117,11 +117,7 @@ class _Connection:
                 raise ConfigError(NOT_CONNECTED)
             future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
-            ended = threading.Event()
-            future.add_done_callback(lambda _: ended.set())
-            while not ended.wait(SIGNAL_SECONDS):
-                pass
-            return future.result()
+            return _result_of(future)
         except concurrent.futures.CancelledError:
             if self._is_stopping:
                 raise ConnectionLost(
@@ -182,3 +178,12 @@ class _AcrossForks:
 
     def stream(self, *arguments: Any, **named: Any) -> AsyncIterator[Any]:
         return self._here().caller.stream(*arguments, **named)
+
+
+def _result_of(future: concurrent.futures.Future[T]) -> T:
+    """Wait for a result in slices, so that no signal is missed."""
+    ended = threading.Event()
+    future.add_done_callback(lambda _: ended.set())
+    while not ended.wait(SIGNAL_SECONDS):
+        pass
+    return future.result()
