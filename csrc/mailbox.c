@@ -89,9 +89,10 @@ void mailbox_close(mailbox *queue) { __atomic_store_n(&queue->closed, 1, __ATOMI
 int mailbox_closed(const mailbox *queue) { return __atomic_load_n(&queue->closed, __ATOMIC_SEQ_CST); }
 
 size_t mailbox_size(const mailbox *queue) {
-    size_t head = __atomic_load_n(&queue->head, __ATOMIC_ACQUIRE),
-           tail = __atomic_load_n(&queue->tail, __ATOMIC_ACQUIRE);
-    return head - tail;
+    size_t head = __atomic_load_n(&queue->head, __ATOMIC_ACQUIRE);
+    size_t tail = __atomic_load_n(&queue->tail, __ATOMIC_ACQUIRE);
+    /* Between the two loads, the consumer may have taken items that were put after the first. */
+    return (intptr_t)(head - tail) > 0 ? head - tail : 0;
 }
 
 int mailbox_crowded(const mailbox *queue) { return mailbox_size(queue) > queue->mask - (queue->mask >> 3); }

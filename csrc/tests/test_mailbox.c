@@ -74,6 +74,24 @@ static void many_to_one(size_t capacity) {
     mailbox_free(with.box);
 }
 
+static int has_ended;
+
+static void *watch_size(void *queue) {
+    while (!__atomic_load_n(&has_ended, __ATOMIC_RELAXED)) CHECK(mailbox_size(queue) <= 1);
+    return NULL;
+}
+
+/* A producer would refuse its item if a nearly empty queue seemed crowded for a moment. */
+static void size_while_items_pass(void) {
+    pthread_t watcher;
+    mailbox *queue = mailbox_new(8);
+    CHECK(queue && pthread_create(&watcher, NULL, watch_size, queue) == 0);
+    for (int i = 0; i < 300000; i++) CHECK(mailbox_put(queue, queue) == MAILBOX_PUT && mailbox_take(queue) == queue);
+    __atomic_store_n(&has_ended, 1, __ATOMIC_RELAXED);
+    CHECK(pthread_join(watcher, NULL) == 0);
+    mailbox_free(queue);
+}
+
 int main(void) {
     int items[9];
     CHECK(mailbox_new(0) == NULL && mailbox_new(3) == NULL && mailbox_new((size_t)1 << 21) == NULL);
@@ -102,5 +120,6 @@ int main(void) {
     mailbox_free(NULL);
     many_to_one(2);
     many_to_one(1024);
+    size_while_items_pass();
     return 0;
 }
