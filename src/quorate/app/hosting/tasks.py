@@ -112,7 +112,10 @@ class _Spare(_Wrapper):
         if self._first and asyncio.isfuture(self._first[0]) and self._first[0].cancel():  # as Task.cancel() does
             return self.send(None)
         self._first = ()
-        return self.context.run(self.coroutine.throw, error)
+        try:
+            return self.context.run(self.coroutine.throw, error)
+        finally:
+            del error  # in Python 3.12 its traceback leads to this frame, and the cycle keeps the coroutine's variables
 
 
 @final
