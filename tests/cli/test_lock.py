@@ -88,13 +88,16 @@ def test_exit_codes_are_those_of_a_shell(tmp_path: Path) -> None:
 import sys
 from quorate.cli.processes.holding import Notifier, run_held
 from quorate.cli.processes.supervisor import Supervisor
-for command in (["no-such-program"], [sys.argv[1]], ["sh", "-c", "kill -9 $$"], ["sh", "-c", "exit 75"]):
+for command in (["no-such-program"], ["plain"], [sys.argv[1]], ["sh", "-c", "kill -9 $$"], ["sh", "-c", "exit 75"]):
     with Supervisor() as supervisor, Notifier() as notifier:
-        settings = {"environment": {}, "remaining": lambda: 60.0, "lease": 60.0, "grace": 1.0}
+        settings = {"environment": {"PATH": sys.argv[2]}, "remaining": lambda: 60.0, "lease": 60.0, "grace": 1.0}
         print(run_held(supervisor, notifier, command, report=lambda *event, **fields: None, **settings))
 """
-    result = subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, capture_output=True, text=True)
-    assert result.stdout.split() == ["127", "126", "137", "75"]
+    (tmp_path / "plain").touch()
+    (tmp_path / "closed").mkdir(mode=0o600)  # only root may search it
+    path = f"{tmp_path / 'closed'}:{tmp_path}:{os.defpath}"
+    result = subprocess.run([sys.executable, "-c", script, tmp_path, path], check=True, capture_output=True, text=True)
+    assert result.stdout.split() == ["127", "126", "126", "137", "75"]
 
 
 def shell(url: str, script: str) -> subprocess.CompletedProcess[str]:

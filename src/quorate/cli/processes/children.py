@@ -7,13 +7,15 @@ to restart after.
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-__all__ = ["Child", "shell_exit_code", "signal_name", "stop_all"]
+__all__ = ["Child", "shell_exit_code", "signal_name", "start_errno", "stop_all"]
 
 
 class Child(ABC):
@@ -65,6 +67,15 @@ def stop_all(children: Sequence[Child], timeout: float) -> None:
             child.process.wait(max(deadline - time.monotonic(), 0.0))
         child.process.kill()  # does nothing if the process has exited
         child.process.wait()
+
+
+def start_errno(error: OSError, program: str, environment: Mapping[str, str] | None = None) -> int:
+    """Return why a program did not start. For a missing one, a folder of PATH that may not be searched hides that."""
+    if error.errno == errno.EACCES and os.sep not in program:
+        paths = [os.path.join(folder, program) for folder in os.get_exec_path(environment)]
+        if not any(map(os.path.exists, paths)):
+            return errno.ENOENT
+    return error.errno or errno.EIO
 
 
 def shell_exit_code(returncode: int) -> int:

@@ -23,6 +23,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
+from quorate.cli.processes.children import start_errno
 from quorate.cli.processes.parent import die_with_parent
 from quorate.cli.processes.signals import do_nothing
 
@@ -202,7 +203,7 @@ class _Loop:
             # exec closes those that Quorate has opened.
             self.process = subprocess.Popen(command, env=environment, preexec_fn=before_exec, close_fds=False)
         except OSError as error:
-            self._send(failed=error.errno)
+            self._send(failed=start_errno(error, command[0], environment))
         else:
             self._send(started=self.process.pid)
 

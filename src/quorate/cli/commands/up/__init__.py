@@ -20,7 +20,7 @@ from quorate.cli.inputs.options import console_option
 from quorate.cli.inputs.settings import PathParam, RaftParam
 from quorate.cli.inputs.trailing_command import TrailingCommand
 from quorate.cli.output.tables import console, is_terminal
-from quorate.cli.processes.children import shell_exit_code
+from quorate.cli.processes.children import shell_exit_code, start_errno
 from quorate.cli.processes.console import console_process
 from quorate.cli.processes.signals import TERMINATING, handling
 from quorate.errors import ConfigError
@@ -125,7 +125,7 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
             try:
                 process = subprocess.Popen(command, env={**os.environ, "QUORATE_URL": url}, close_fds=False)
             except OSError as error:
-                raise ConfigError(f"cannot run {command[0]}: {error.strerror}") from None
+                raise ConfigError(f"cannot run {command[0]}: {os.strerror(start_errno(error, command[0]))}") from None
         while (code := process.poll()) is None:
             nodes.poll()
     except BaseException:
