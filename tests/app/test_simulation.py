@@ -121,7 +121,7 @@ def finds_error(words: str) -> bool:
 
 @pytest.mark.slow
 def test_writes_without_a_fence_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "_fence", lambda prefix, commit: op.missing("nothing").encoded(prefix))
+    monkeypatch.setattr(cluster, "_fence", lambda prefix, *claim: op.missing("nothing").encoded(prefix))
     assert finds_error("was written in epoch")
 
 
