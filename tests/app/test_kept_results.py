@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
 import quorate.app as q
-from app.rig import PATIENCE, Counter, rigged
+from app.rig import PATIENCE, Counter, rigged, time_out, until
 from quorate import ConnectionLost, Rejected
+from quorate.app.state import results
 from quorate.app.state.head import decode_head
 from quorate.app.transport.wire import Call
 
@@ -90,3 +92,29 @@ async def test_hot_key_keeps_one_result_for_each_caller_that_makes_one_call_at_a
         callers = [await stack.enter_async_context(rig.app.connect(rig.client)) for _ in range(8)]
         await asyncio.gather(*map(keep_adding, callers))
     assert max(len(decode_head(commit.head).results) for commit in rig.store.commits) == 8
+
+
+@rigged
+async def test_large_value_beside_small_results_does_not_shut_out_older_workers(rig):
+    Scanner = declare_scanner(rig)
+    await rig.start()
+    scanner = Scanner.at("a", timeout=PATIENCE)
+    await scanner.store(1)
+    storage = rig.worker.host._storage
+    require = AsyncMock()
+    object.__setattr__(storage, "require", require)  # the class is frozen
+    await scanner.store_plainly(storage.store.value_max - results.OVERHEAD_BYTES - 10)
+    require.assert_not_awaited()
+
+
+@rigged
+async def test_call_that_is_interrupted_while_results_are_displaced_loses_none(rig):
+    Scanner = declare_scanner(rig)
+    await rig.start(tapped=True)
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in (1, 2)] == [1, 2]
+    commit = rig.store.hold_next_commit()
+    await time_out(lambda seconds: Scanner.at("a", timeout=seconds).store(1_000_000), lambda: commit.arrivals)
+    await until(lambda: not any(activation.running() for activation in rig.worker.host.activations()))
+    commit.open()
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in (1, 2)] == [1, 2]
+    assert Scanner.runs == 2

@@ -13,7 +13,7 @@ import msgspec
 
 from quorate.app.model.context import CallId
 from quorate.app.state.changes import Changes
-from quorate.app.state.head import Result
+from quorate.app.state.head import Head, Result
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
 from quorate.errors import Unsupported
@@ -70,11 +70,13 @@ async def make_room(state: KeyState, value_bytes: int) -> None:
     """
     store = state.slot.storage.store
     room = store.value_max - value_bytes - OVERHEAD_BYTES
-    while room >= 0 and len(msgspec.msgpack.encode(state.latest.results)) > room and await _can_spill(state):
+    while room >= 0 and len(msgspec.msgpack.encode(state.latest.results)) > room:
+        if not (_large(state.latest) and await _can_spill(state)):
+            return
         await state.load()
         head = state.latest
-        large = [result for result in head.results if len(result.value) > OVERHEAD_BYTES][: store.entries_max - 1]
-        if not large:
+        large = _large(head)[: store.entries_max - 1]
+        if not large:  # a sweep has dropped them meanwhile
             return
         moved = set(map(id, large))
         changes = Changes(
@@ -83,6 +85,10 @@ async def make_room(state: KeyState, value_bytes: int) -> None:
             spilled_until=max(head.spilled_until, *(result.expires for result in large)),
         )
         await state.slot.storage.read(state.commit(changes))
+
+
+def _large(head: Head) -> list[Result]:
+    return [result for result in head.results if len(result.value) > OVERHEAD_BYTES]
 
 
 def _stand_in(result: Result) -> Result:
