@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, final
 
 from quorate.app.calling.reference import Reference
 from quorate.app.running import Running
-from quorate.client.flow import SIGNAL_SECONDS
+from quorate.backends.reply import Reply
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["SyncRunning"]
@@ -117,7 +117,9 @@ class _Connection:
                 raise ConfigError(NOT_CONNECTED)
             future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
-            return _result_of(future)
+            ended: Reply[concurrent.futures.Future[T]] = Reply()  # unlike a future, its wait misses no signal
+            future.add_done_callback(ended.set)
+            return ended.wait().result()
         except concurrent.futures.CancelledError:
             if self._is_stopping:
                 raise ConnectionLost(
@@ -178,12 +180,3 @@ class _AcrossForks:
 
     def stream(self, *arguments: Any, **named: Any) -> AsyncIterator[Any]:
         return self._here().caller.stream(*arguments, **named)
-
-
-def _result_of(future: concurrent.futures.Future[T]) -> T:
-    """Wait for a result in slices, so that no signal is missed."""
-    ended = threading.Event()
-    future.add_done_callback(lambda _: ended.set())
-    while not ended.wait(SIGNAL_SECONDS):
-        pass
-    return future.result()

@@ -15,15 +15,19 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from quorate.client.flow import SIGNAL_SECONDS, Flow, Pause, Step
+from quorate.client.flow import Flow, Pause, Step
 from quorate.engine.slot import Slot
 from quorate.errors import RequestTimeout
 
 __all__ = ["Reply", "carry", "failed", "no_pause", "settled"]
 
 T = TypeVar("T")
+
+SIGNAL_SECONDS: Final = 0.2
+"""The longest wait for a lock of Python. It misses a signal that reaches another thread, or arrives just before the
+wait. Without the GIL, that happens to many signals on a busy machine."""
 
 _log = logging.getLogger("quorate.backends")
 

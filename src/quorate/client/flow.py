@@ -13,18 +13,14 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
 
-__all__ = ["SIGNAL_SECONDS", "Answer", "Flow", "Future", "Pause", "Step", "done", "run", "seconds", "wait_for"]
+__all__ = ["Answer", "Flow", "Future", "Pause", "Step", "done", "run", "seconds", "wait_for"]
 
 T = TypeVar("T")
-
-SIGNAL_SECONDS: Final = 0.2
-"""The longest wait for a lock of Python. It misses a signal that reaches another thread, or arrives just before the
-wait. Without the GIL, that happens to many signals on a busy machine."""
 
 
 class Answer(Protocol):
