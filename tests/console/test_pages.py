@@ -200,8 +200,8 @@ def test_console_option_serves_until_its_command_ends(command, url, tmp_path):
         link = running.line("console: ").partition("console: ")[2]
         until(lambda: re.search("Read-only .* healthy", words(http.get(link))))
         assert running.end() == 0
-        with pytest.raises(httpx.TransportError):
-            http.get(link)
+        with contextlib.suppress(httpx.TransportError):  # the console of another test may have the default port now
+            assert http.get(link).status_code in (401, 403)
 
 
 @pytest.mark.slow
