@@ -12,8 +12,9 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from app.rig import PATIENCE, until
+from app.rig import PATIENCE, Counter, rigged, until
 from quorate import Moved
+from quorate.app.admin.connection import open_admin
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
@@ -30,7 +31,7 @@ async def stop_during_handshake(first: str, steps: int) -> bool:
     has_ended = connecting.done()
     if first == "worker":
         await server.stop()
-    peers.close()
+    await peers.close()
     await asyncio.gather(connecting, return_exceptions=True)
     if first == "caller":
         await until(lambda: len(server._connections), 0)
@@ -76,7 +77,29 @@ def test_stop_that_is_cancelled_at_once_has_said_goodbye():
         await asyncio.sleep(0)
         stopping.cancel()
         assert isinstance(await answer, Moved)
-        peers.close()
+        await peers.close()
         await until(lambda: len(server._connections), 0)
 
     asyncio.run(cancel_stop())
+
+
+@pytest.mark.parametrize("answers", [True, False])
+@pytest.mark.parametrize("who", ["caller", "operator"])
+@rigged
+async def test_encrypted_connection_is_closed_when_its_user_has_left(rig, who, answers):
+    """TLS closes only after the peer has answered, and the event loop of a command ends at once."""
+    pytest.importorskip("cryptography")
+
+    @rig.app.sharded(slots=1)
+    class Cart(Counter): ...
+
+    rig.app.encrypt = True
+    await rig.start(remote=False)
+    async with rig.app.connect(rig.client) if who == "caller" else open_admin(rig.client, "rig") as user:
+        peers = user.caller._peers if who == "caller" else user._peers_for(True)
+        peer = await peers.connect("w1", rig.link.advertise)
+        socket = peer.channel._transport.get_extra_info("socket")
+        if not answers:
+            rig.link.flowing.clear()
+    assert socket.fileno() == -1
+    rig.link.flowing.set()

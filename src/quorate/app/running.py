@@ -134,7 +134,7 @@ class Running:
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
                 encryption = await load_encryption(self.client, self.watcher)
             peers = Peers(self.app.name, f"{socket.gethostname()} {os.getpid()}", secret, self.deadlines, encryption)
-            stack.callback(peers.close)
+            stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
             self.runtime = Runtime(self.app.extensions, loop, threads, self.clock, self.caller.reference)

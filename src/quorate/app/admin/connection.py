@@ -83,9 +83,10 @@ class Admin:
 
     async def close(self) -> None:
         """Stop watching the table, and disconnect from the workers."""
-        for peers in self._peers.values():
-            peers.close()
-        await self.watcher.stop()
+        try:
+            await asyncio.gather(*(peers.close() for peers in self._peers.values()))
+        finally:
+            await self.watcher.stop()
 
     async def is_current(self) -> bool:
         """Return False if the app has been removed since. Raises if the cluster does not answer."""

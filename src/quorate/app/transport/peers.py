@@ -40,6 +40,8 @@ from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unre
 __all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
+CLOSE_SECONDS: Final = 1.0
+"""How long a worker may take to confirm the end of an encrypted connection."""
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
 TICK_SECONDS: Final = 0.25
@@ -217,6 +219,8 @@ class Peers:
         """The connected peers by the names of their workers."""
         self._peers: dict[str, Peer] = {}
         self._opening: dict[str, asyncio.Task[Peer]] = {}
+        self._connections: dict[Connection, asyncio.Future[None]] = {}
+        """All that have a socket, each with a future for its end."""
         self._gone: set[str] = set()
         self._checking: list[asyncio.Task[None]] = []
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
@@ -286,7 +290,12 @@ class Peers:
             if isinstance(greeting, Challenge) and not challenged.done():
                 challenged.set_result(greeting)
 
+        def opened(connection: Connection) -> None:
+            self._connections[connection] = loop.create_future()
+
         def closed(connection: Connection) -> None:
+            if (ended := self._connections.pop(connection, None)) is not None:
+                ended.set_result(None)
             if not challenged.done():
                 challenged.set_exception(ConnectionError("it closed the connection"))
                 challenged.exception()  # a cancelled handshake does not retrieve it
@@ -302,7 +311,7 @@ class Peers:
             await loop.create_connection(lambda: connection, host.strip("[]"), int(port), ssl=tls)
             return await challenged
 
-        connection = Connection(greeted, peer.received, closed)
+        connection = Connection(greeted, peer.received, closed, opened)
         try:
             challenge = await wait_for(greeting(), CONNECT_SECONDS)
         except BaseException as error:
@@ -349,11 +358,20 @@ class Peers:
             if isinstance(peer.channel, Connection):
                 await peer.channel.drain(CONNECT_SECONDS)
 
-    def close(self) -> None:
-        """Close all connections."""
+    async def close(self) -> None:
+        """Close all connections, and wait for their sockets: the event loop may end next."""
         self._ticker.cancel()
         for task in (*self._opening.values(), *self._checking):
             task.cancel()
-        for peer in list(self._peers.values()):
-            if peer.channel is not None:
-                peer.channel.close()
+        for connection in list(self._connections):
+            connection.close()
+        try:
+            await self._wait_until_closed()
+        finally:
+            for connection in list(self._connections):
+                connection.abort("it does not confirm the end of the connection")
+        await self._wait_until_closed()
+
+    async def _wait_until_closed(self) -> None:
+        if self._connections:
+            await asyncio.wait(self._connections.values(), timeout=CLOSE_SECONDS)
