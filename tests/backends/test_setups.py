@@ -8,8 +8,9 @@ import pytest
 
 import quorate
 from backends.setups import PATIENCE, SERVICES, SETUPS, cluster_of, delete_directly
+from quorate.backends.client_session import ServiceSession
 from quorate.client.flow import run
-from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, LockLost, Rejected
+from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, LockLost, NotHappened, Rejected
 from quorate.store.views import EventKind
 from recipes.waiting import ThreadCall, until
 
@@ -50,6 +51,47 @@ def test_read_only_user_is_denied_writes_and_goes_on_reading(deployments, servic
                 write()
         writer.put("key", b"value")
         assert client.get("key").value == watch.next(PATIENCE).value == b"value"
+
+
+@pytest.mark.parametrize("service", SERVICES)
+def test_slow_caller_learns_why_its_session_was_refused(deployments, service, monkeypatch):
+    submit = ServiceSession.submit
+
+    def submit_after_the_refusal(session, command, timeout):
+        until(lambda: session.state == "lost", PATIENCE)
+        return submit(session, command, timeout)
+
+    monkeypatch.setattr(ServiceSession, "submit", submit_after_the_refusal)
+    with connect(deployments.new(service, "read-only").url) as client:
+        for write in (
+            lambda: client.put("key", b""),
+            lambda: client.put_many({"key": b""}),
+            lambda: client.submit(quorate.op.increment("count")).result(),
+            lambda: client.delete_range(prefix="key"),
+            lambda: client.queue("jobs").put(b""),
+            lambda: client.group("workers").join("anna"),
+            lambda: client.election("primary").campaign(b"anna"),
+            client.lock("x").acquire,
+        ):
+            with pytest.raises(AccessDenied):
+                write()
+
+
+def test_put_many_reports_the_pairs_written_before_its_session_was_lost(plain_url, monkeypatch):
+    submit = ServiceSession.submit
+
+    def lose_after_one_answer(session, command, timeout):
+        request = submit(session, command, timeout)
+        request.wait()
+        session.lose("the test ends it")
+        return request
+
+    with connect(plain_url) as client:
+        monkeypatch.setattr(ServiceSession, "submit", lose_after_one_answer)
+        with pytest.raises(NotHappened, match="1 of 2 pairs") as caught:
+            client.put_many({"first": b"", "second": b""})
+        assert caught.value.outcomes == [client.get("first").mod_revision, caught.value]
+        assert client.get("second") is None
 
 
 @pytest.mark.parametrize("service", SERVICES)

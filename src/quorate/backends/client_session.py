@@ -22,7 +22,7 @@ from quorate.backends.command import Command, Operation, decode, encode_result
 from quorate.backends.executor import Executor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link, weakly
-from quorate.backends.reply import Reply, carry, settled
+from quorate.backends.reply import Reply, carry, failed, settled
 from quorate.backends.service import Session, Use
 from quorate.backends.transactions import Transactions
 from quorate.client.background import BackgroundLoop
@@ -157,9 +157,15 @@ class ServiceSession:
         return request
 
     def submit_many(self, commands: list[bytes], timeout: float) -> Reply[list[bytes | QuorateError]]:
-        return carry(self._gather([self.submit(command, timeout) for command in commands]), self._link.at)
+        requests: list[Reply[tuple[int, bytes]]] = []
+        try:
+            for command in commands:
+                requests.append(self.submit(command, timeout))  # noqa: PERF401
+        except SessionLost as lost:  # the earlier commands may have been done, so each keeps its own outcome
+            requests += [failed(lost)] * (len(commands) - len(requests))
+        return carry(self._gather(requests), self._link.at)
 
-    def _gather(self, requests: list[Request]) -> Flow[list[bytes | QuorateError]]:
+    def _gather(self, requests: list[Reply[tuple[int, bytes]]]) -> Flow[list[bytes | QuorateError]]:
         results: list[bytes | QuorateError] = []
         for request in requests:
             try:
