@@ -13,7 +13,7 @@ import pytest
 
 from node.clusters import Cluster, until
 from quorate.engine._engine import Completions, Cork, PendingReply
-from quorate.errors import InvalidArgument, NodeFailed
+from quorate.errors import InvalidArgument, NodeFailed, RequestTimeout
 from quorate.node.node import NativeNode
 from quorate.store import commands
 from quorate.store.views import Result
@@ -192,3 +192,21 @@ def test_cork_holds_back_wake_ups_only_of_its_thread_and_before_its_end() -> Non
         for _ in range(100):
             node.propose(commands.put("a", "2")).wait(20.0)
         assert not cork.end(), "nothing is held back after the end"
+
+
+def test_expired_reply_completes_once_although_the_loop_answers_later() -> None:
+    with alone() as node, Completions() as completions:
+        node.wait_ready()
+        for number in range(500):
+            pending = node.propose(commands.increment("n"))
+            pending.attach(completions, number)
+            pending.expire()
+            pending.expire()
+        completed = drain(completions, 500)
+        assert sorted(attached for attached, _, _ in completed) == list(range(500))
+        assert all(isinstance(error, RequestTimeout) == (value is None) for _, value, error in completed)
+        answered = node.propose(commands.increment("n"))
+        answer = answered.wait()
+        answered.expire()
+        assert answered.wait() == answer
+        assert completions.drain() == []

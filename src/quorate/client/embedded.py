@@ -7,6 +7,9 @@ from typing import Any, Final, final
 from quorate.client.backend import Rows
 from quorate.client.flow import Flow
 from quorate.client.native import NativeBackend
+from quorate.engine._engine import PendingReply
+from quorate.engine.messages import Kind
+from quorate.errors import RequestTimeout
 from quorate.node.node import NativeNode
 from quorate.store import KeyValue, Reader
 from quorate.store.views import Acquisition, Permit, SessionView
@@ -24,6 +27,7 @@ class EmbeddedBackend(NativeBackend):
         self._owns = owns
         self._reader: Reader | None = None  # that of the last read; a restarted node has another one
         self._heard: Any = None  # the run of the node whose events reach the callbacks
+        self._asked: dict[object, PendingReply] = {}  # long polls, above all
 
     def _engine(self) -> Any:
         run = self.node._running()
@@ -35,6 +39,24 @@ class EmbeddedBackend(NativeBackend):
         return run
 
     # Reading
+
+    def _ask(self, kind: Kind, body: bytes, timeout: float) -> Flow[Any]:
+        """Send a request that :meth:`close` ends. The node may keep running, and would answer only at the timeout."""
+
+        def send(engine: Any, seconds: float) -> PendingReply:
+            reply: PendingReply = engine.ask(kind, body, seconds)
+            self._asked[token] = reply
+            self._check_open()  # close() may have run in between, without seeing this request
+            return reply
+
+        token = object()
+        try:
+            return (yield from self._request(send, timeout, idempotent=True))
+        except RequestTimeout:
+            self._check_open()
+            raise
+        finally:
+            self._asked.pop(token, None)
 
     def copy(self) -> Reader | None:
         """See :class:`~quorate.client.backend.Backend`."""
@@ -99,6 +121,8 @@ class EmbeddedBackend(NativeBackend):
     def _end(self) -> None:
         if self._owns:
             self.node.stop()
+        for reply in self._asked.copy().values():
+            reply.expire()
 
     def __repr__(self) -> str:
         return f"{'closed, ' if self._closed else ''}embedded in {self.node!r}"

@@ -190,10 +190,12 @@ class NativeBackend:
                     raise
             yield Pause(RETRY_SECONDS)
 
+    def _ask(self, kind: Kind, body: bytes, timeout: float) -> Flow[Any]:
+        """Send a request that changes nothing."""
+        return self._request(lambda engine, seconds: engine.ask(kind, body, seconds), timeout, idempotent=True)
+
     def _read(self, kind: Kind, body: bytes, decode: Callable[[bytes], T], timeout: float) -> Flow[T]:
-        _, result = yield from self._request(
-            lambda engine, seconds: engine.ask(kind, body, seconds), timeout, idempotent=True
-        )
+        _, result = yield from self._ask(kind, body, timeout)
         try:
             return decode(result or b"")
         except InvalidArgument as error:

@@ -222,7 +222,7 @@ cdef cppclass Request:
     void *handle                 # the PendingReply, which Completions keeps alive; the loop never uses it
     Request *next                # in the list of answered requests
 
-    # Written once by the loop, under the lock; `outcome` last.
+    # Written once, by the loop or by PendingReply.expire, under the lock; `outcome` last.
     pthread_mutex_t lock
     pthread_cond_t answered
     uint8_t outcome

@@ -116,6 +116,11 @@ cdef void request_answer(
     cdef bint has_callback = request.callback != NULL
     if not has_callback:
         pthread_mutex_lock(&request.lock)
+        if request.outcome != OUTCOME_PENDING:  # the first answer counts; see PendingReply.expire
+            pthread_mutex_unlock(&request.lock)
+            buffer_release(result)
+            request_release(request)
+            return
     request.index = index
     request.term = term
     request.leader = leader
@@ -206,6 +211,11 @@ cdef class PendingReply:
         already attached.
         """
         completions.add(self, attached, convert)
+
+    def expire(self):
+        """End the wait now with RequestTimeout, unless the answer is there. Any thread may call this."""
+        reference_take(&self.request.references)  # the loop still has its own
+        request_answer(self.request, OUTCOME_EXPIRED, 0, 0, 0, NULL)
 
     @property
     def done(self) -> bool:
