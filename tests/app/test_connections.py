@@ -103,3 +103,28 @@ async def test_encrypted_connection_is_closed_when_its_user_has_left(rig, who, a
             rig.link.flowing.clear()
     assert socket.fileno() == -1
     rig.link.flowing.set()
+
+
+@rigged
+async def test_stopped_worker_has_closed_the_encrypted_connection_of_a_silent_caller(rig):
+    pytest.importorskip("cryptography")
+    stop, descriptors = Server.stop, []
+
+    async def stop_without_answers(server):
+        sockets = [connection._transport.get_extra_info("socket") for connection in server._connections]
+        rig.link.flowing.clear()
+        await stop(server)
+        descriptors.extend(socket.fileno() for socket in sockets)
+        rig.link.flowing.set()
+
+    @rig.app.sharded(slots=1)
+    class Cart(Counter): ...
+
+    rig.monkeypatch.setattr("quorate.app.transport.server.GOODBYE_SECONDS", 0.01)
+    rig.monkeypatch.setattr(Server, "stop", stop_without_answers)
+    rig.app.encrypt = True
+    await rig.start(remote=False)
+    async with open_admin(rig.client, "rig") as admin:
+        await admin._peers_for(True).connect("w1", rig.link.advertise)
+        await rig.stop()
+    assert set(descriptors) == {-1}

@@ -19,6 +19,7 @@ from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.waiting import wait_for
 from quorate.app.transport.wire import (
+    CLOSE_SECONDS,
     PING,
     VERSION,
     Call,
@@ -40,8 +41,6 @@ from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unre
 __all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
-CLOSE_SECONDS: Final = 1.0
-"""How long a worker may take to confirm the end of an encrypted connection."""
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
 TICK_SECONDS: Final = 0.25

@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, final
 
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.wire import (
+    CLOSE_SECONDS,
     GREETING_SECONDS,
     VERSION,
     Challenge,
@@ -100,10 +101,10 @@ class Server:
                 receiver.receive(messages)
 
         def opened(connection: Connection) -> None:
+            self._connections[connection] = receiver
             if self._disconnected is not None:
                 connection.close()  # the caller has not sent anything yet
                 return
-            self._connections[connection] = receiver
             connection.greet(Challenge(VERSION, nonce))
             asyncio.get_running_loop().call_later(GREETING_SECONDS, expired)
 
@@ -151,10 +152,18 @@ class Server:
                 connection.send_last(End(0))
         if self._server is not None:
             await stop_listening(self._server)
-        if self._connections:
-            await asyncio.wait([self._disconnected], timeout=GOODBYE_SECONDS)
+        await self._wait_until_disconnected(GOODBYE_SECONDS)
         for connection in list(self._connections):
             connection.close()
+        await self._wait_until_disconnected(CLOSE_SECONDS)  # the event loop may end next
+        for connection in list(self._connections):
+            connection.abort("it does not confirm the end of the connection")
+        await self._wait_until_disconnected(CLOSE_SECONDS)
+
+    async def _wait_until_disconnected(self, seconds: float) -> None:
+        if self._connections:
+            self._disconnected = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._disconnected], timeout=seconds)
 
 
 async def stop_listening(server: asyncio.Server) -> None:

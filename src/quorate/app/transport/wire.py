@@ -56,6 +56,8 @@ MESSAGE_BYTES_MAX: Final = VALUE_BYTES_MAX + 65_536
 GREETING_BYTES_MAX: Final = 4096
 """Longest message from a peer that is not authenticated yet."""
 GREETING_SECONDS: Final = 5.0
+CLOSE_SECONDS: Final = 1.0
+"""How long a peer may take to confirm the end of an encrypted connection."""
 PART_BYTES: Final = 65_536
 FRAME_BYTES_MAX: Final = 2 * PART_BYTES + 16
 """Longest frame: a message is added as long as the frame is not longer than a part."""
