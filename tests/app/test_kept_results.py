@@ -12,8 +12,11 @@ import pytest
 import quorate.app as q
 from app.rig import PATIENCE, Counter, rigged, time_out, until
 from quorate import ConnectionLost, Rejected
+from quorate.app.admin.connection import open_admin
+from quorate.app.hosting.requests import Write
 from quorate.app.state import results
 from quorate.app.state.head import decode_head
+from quorate.app.state.store import Address
 from quorate.app.transport.wire import Call
 
 
@@ -35,6 +38,11 @@ def declare_scanner(rig, pipeline=False):
         @q.call
         async def store_plainly(self, size: int) -> None:
             await self.state.put(bytes(size))
+
+        @q.call
+        async def clear_maps(self, count: int) -> None:
+            for number in range(count):
+                await self.state.map(f"{number:0100}", int).clear()
 
         @q.read
         async def size(self) -> int:
@@ -64,6 +72,31 @@ async def test_large_value_displaces_results_which_still_prevent_repetitions(rig
     with pytest.raises(Rejected, match="late copy"):
         await scan_as_other_caller(Scanner, 1, 1)
     assert (Scanner.runs, await Scanner.at("a", timeout=PATIENCE).size()) == (6, 1_000_000)
+
+
+@rigged
+async def test_value_of_an_operator_displaces_results(rig):
+    Scanner = declare_scanner(rig)
+    await rig.start()
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in (1, 2)] == [1, 2]
+    async with open_admin(rig.client, "rig") as admin:
+        await admin.change(Write(Address("Scanner", 0, b"a"), msgspec.msgpack.encode(bytes(1_000_000))))
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in (1, 2)] == [1, 2]
+    assert await Scanner.at("a", timeout=PATIENCE).size() == 1_000_000
+
+
+@pytest.mark.parametrize("last", ["result", "value"])
+@rigged
+async def test_results_leave_room_for_the_names_of_cleared_maps(rig, last):
+    Scanner = declare_scanner(rig)
+    await rig.start()
+    scanner = Scanner.at("a", timeout=PATIENCE)
+    await scanner.clear_maps(600)
+    numbers = [1, 2, 3, 4] if last == "value" else [1, 2, 3, 4, 5]
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in numbers] == numbers
+    if last == "value":
+        await scanner.store_plainly(240_000)
+    assert [await scan_as_other_caller(Scanner, number, 1) for number in numbers] == numbers
 
 
 @pytest.mark.parametrize("is_stored", [False, True])

@@ -24,6 +24,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.messages import StoredMessage
+from quorate.app.state.results import make_room
 from quorate.app.state.store import Address, Entry, StateStore
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
@@ -107,6 +108,8 @@ class Maintenance:
         with self._open(owned, request.address) as state:
             await state.load()
             if request.map is None:
+                if request.value is not None:
+                    await make_room(state, len(request.value))
                 schema = state.latest.schema if state.latest.value else owned.definition.cls.schema
                 value = () if request.value is None else (msgspec.Raw(request.value),)
                 await state.commit(Changes(schema=schema if request.schema is None else request.schema, value=value))
