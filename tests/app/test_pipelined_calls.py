@@ -93,6 +93,33 @@ async def test_failed_commit_discards_the_calls_behind_it_and_replaces_the_insta
     assert reasons == ["failed"]
 
 
+@rigged
+async def test_call_that_writes_after_a_failed_commit_is_repeated_without_a_traceback(rig, caplog):
+    late = Gate()
+
+    @rig.app.sharded(slots=1, pipeline=True)
+    class Hits(Counter):
+        @q.call(idempotent=True)
+        async def add_late(self) -> int:
+            await late.wait()
+            return await self.add(1)
+
+    await rig.start(tapped=True)
+    commit = rig.store.hold_next_commit(error=NoQuorum("injected"), is_stored=False)
+    first = asyncio.ensure_future(Hits.at("a").add(1))
+    await commit.reached()
+    second = asyncio.ensure_future(Hits.at("a").add_late())
+    await late.reached()
+    (activation,) = rig.worker.host.activations()
+    commit.open()
+    await until(lambda: activation.state.key.failures)
+    late.open()
+    outcomes = await asyncio.gather(first, second, return_exceptions=True)
+    assert outcomes[1] in (1, 2)
+    assert await Hits.at("a").get() == sum(isinstance(outcome, int) for outcome in outcomes)
+    assert not any(record.exc_info for record in caplog.records)
+
+
 @pytest.mark.parametrize("way", ["reply", "error", "read", "plain", "stream", "call", "cast", "send", "broadcast"])
 @rigged
 async def test_state_does_not_leave_the_key_before_it_is_durable(rig, way):

@@ -182,7 +182,8 @@ class Turns:
         current.set(invocation)
         if invocation.headers:
             current_headers.set(invocation.headers)
-        result = error = None
+        result = None
+        error: QuorateError | None = None
         try:
             if extensions.middleware or extensions.observers:
                 self._describe(invocation)
@@ -196,7 +197,10 @@ class Turns:
                 raise
             may_repeat = (invocation.is_transaction or invocation.is_read) and not invocation.has_written
             self._release(invocation)
-            error = self._explain(invocation, raised, may_repeat)
+            if sees_pending and may_repeat and state.key.failures != failures and isinstance(raised, QuorateError):
+                error = state.key.discarded()  # it built on a failed commit, which is no fault of its code
+            else:
+                error = self._explain(invocation, raised, may_repeat)
         else:
             self._release(invocation)
         if not sees_pending:
