@@ -170,11 +170,12 @@ def test_next_local_read_after_a_timeout_goes_to_another_node(nodes: list[FakeNo
     wait_settled(remote, "n1")
     near = near_of(nodes, remote)
     near.handler = ignores_local_reads
+    before = len(near.requests)
     with pytest.raises(RequestTimeout):
         remote.ask(QUERY, LOCAL_QUERY, 0.05).wait()
-    requests = len(near.requests)
     assert remote.ask(QUERY, LOCAL_QUERY, LONG).wait() == (7, None)
-    assert len(near.requests) == requests
+    until(lambda: len(near.requests) > before, LONG)  # the node may read the first request late
+    assert [request.patience_ms <= 50 for request in near.requests[before:]] == [True]
 
 
 def test_local_read_times_out_if_there_is_no_other_node() -> None:
