@@ -108,9 +108,8 @@ def _fit(state: KeyState, changes: Changes, results: tuple[Result, ...]) -> bool
     room = state.slot.storage.store.value_max - (len(value[0]) if value else 0)
     if room < 0 or state.size + len(results[-1].value) + 2 * OVERHEAD_BYTES <= room:
         return True  # a value that is too large by itself is for the store to judge
-    return (
-        len(msgspec.msgpack.encode((results, state.latest.generations, changes.generations))) + OVERHEAD_BYTES <= room
-    )
+    rest = (results, state.latest.generations, changes.generations)
+    return len(msgspec.msgpack.encode(rest)) + OVERHEAD_BYTES <= room
 
 
 async def _can_spill(state: KeyState) -> bool:
