@@ -55,6 +55,7 @@ def test_every_state_transition() -> None:
             holder = state_in(state)
             assert (transition(holder), holder.state) == (answer, after), f"{name} when {state}"
             assert holder.taken == (after in ("taken", "recalled"))
+            assert holder.lost_inside == (after == "lost" and state != "idle")
 
 
 def test_lock_cannot_be_taken_or_kept_after_the_lease() -> None:

@@ -11,6 +11,7 @@ import pytest
 import quorate
 import quorate.aio
 from quorate.errors import InvalidArgument, LockLost, NotHappened, Rejected
+from quorate.recipes.sticky import RetainedGrant, StickyHolders
 from recipes.waiting import ThreadCall, force_release_all, lock_options, queue_of, until
 
 
@@ -124,6 +125,51 @@ def test_forced_release_ends_a_kept_lock(client: Any) -> None:
     assert "lost: released" in repr(lock)
     with lock:
         assert lock.held
+
+
+@pytest.mark.parametrize("is_recalled", [False, True])
+def test_holder_that_notices_a_loss_before_the_watcher_gets_lock_lost(threads, monkeypatch, is_recalled):
+    reasons = []
+    is_known, may_report, has_reported = threading.Event(), threading.Event(), threading.Event()
+    report, release = RetainedGrant._lost, StickyHolders.release
+
+    def report_late(retained, reason):
+        is_known.set()
+        may_report.wait(20)
+        report(retained, reason)
+        has_reported.set()
+
+    def release_after_the_report(holders, retained, timeout):
+        if is_recalled:  # the holder has given the lock up, and loses it before the release
+            force_release_all(threads, "shard", "maintenance")
+        may_report.set()
+        assert has_reported.wait(20)
+        return release(holders, retained, timeout)
+
+    monkeypatch.setattr(RetainedGrant, "_lost", report_late)
+    monkeypatch.setattr(StickyHolders, "release", release_after_the_report)
+    lock = threads.sticky_lock("shard", on_lost=reasons.append)
+    assert lock.acquire()
+    if is_recalled:
+        lock._holders.retained.state.recall()
+    else:
+        force_release_all(threads, "shard", "maintenance")
+        assert is_known.wait(20)
+    with pytest.raises(LockLost, match="maintenance"):
+        lock.release()
+    assert until(lambda: reasons) == ["released by an operator: maintenance"]
+    with lock:
+        assert lock.held
+
+
+def test_holder_that_leaves_while_a_loss_is_reported_gets_lock_lost(threads):
+    lock = threads.sticky_lock("shard")
+    assert lock.acquire()
+    lock._holders.retained.state.lose()  # the first step of the report
+    with pytest.raises(LockLost):
+        lock.release()
+    with pytest.raises(Rejected, match="not held"):
+        lock.release()
 
 
 def test_timeout_names_the_holder(threads: quorate.Client) -> None:

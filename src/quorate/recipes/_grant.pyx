@@ -163,6 +163,7 @@ cdef enum:
     RECALLED = 2
     GIVEN_UP = 3
     LOST = 4
+    LOST_INSIDE = 5
 
 STATES = ("taken", "idle", "recalled", "given up", "lost")
 
@@ -177,10 +178,12 @@ cdef class HolderState:
           ▼                ▼
         RECALLED ─leave─► GIVEN_UP                   inside for the last time; to be released, and never taken again
 
-        any ──lose──► LOST                           the lease has ended, or an operator took the lock away
+        IDLE ──lose──► LOST                          the lease has ended, or an operator took the lock away
+        TAKEN, RECALLED ──lose──► LOST_INSIDE        the same, but the owner has to be told, and releases the lock on leaving
 
     Every arrow is one compare-and-swap. If a take and a recall meet, one of them is the first for all threads: either the recall finds an
-    owner inside, who releases the lock on leaving, or the take fails. GIVEN_UP and LOST are final; the next grant gets a new state.
+    owner inside, who releases the lock on leaving, or the take fails. GIVEN_UP and both losses are final; the next grant gets a new
+    state.
 
     A new state is TAKEN by ``owner``, a positive number that stands for a thread or task. ``lease`` returns whether the grant is
     certainly held. All methods may be called from any thread, and none waits.
@@ -202,13 +205,13 @@ cdef class HolderState:
 
     def take(self, uint64_t owner):
         """Enter again. Return False if an owner is inside, the lock was recalled, or the lease has ended."""
+        if not self.lease():
+            change_state(&self.now, IDLE, LOST)
+            return False
         if not change_state(&self.now, IDLE, TAKEN):
             return False
         store_owner(&self.current_owner, owner)
-        if self.lease():
-            return True
-        self.lose()
-        return False
+        return True
 
     def rest(self, uint64_t owner):
         """Leave if nothing else has to be done: ``owner`` is inside, no other process waits and the lease holds. Otherwise change nothing and
@@ -226,7 +229,7 @@ cdef class HolderState:
             return "idle"
         if change_state(&self.now, RECALLED, GIVEN_UP):
             return "given up"
-        return "lost" if load_state(&self.now) == LOST else "not taken"
+        return "lost" if load_state(&self.now) >= LOST else "not taken"
 
     def recall(self):
         """Note that another process waits. Return True if no owner is inside. Then none can enter, and the caller has to release the
@@ -240,8 +243,8 @@ cdef class HolderState:
     def lose(self):
         """Note that the lock is lost. Return whether an owner was inside; only one of several calls returns True."""
         cdef uint32_t before = load_state(&self.now)
-        while before != GIVEN_UP and before != LOST:
-            if change_state(&self.now, before, LOST):
+        while before < GIVEN_UP:
+            if change_state(&self.now, before, LOST if before == IDLE else LOST_INSIDE):
                 return before != IDLE
             before = load_state(&self.now)
         return False
@@ -258,9 +261,15 @@ cdef class HolderState:
         return now == TAKEN or now == RECALLED
 
     @property
+    def lost_inside(self) -> bool:
+        """Whether the lock was lost while an owner was inside."""
+        return load_state(&self.now) == LOST_INSIDE
+
+    @property
     def state(self) -> str:
         """"taken", "idle", "recalled", "given up" or "lost". It may have changed by now."""
-        return STATES[load_state(&self.now)]
+        cdef uint32_t now = load_state(&self.now)
+        return STATES[LOST if now == LOST_INSIDE else now]
 
     def __repr__(self):
         return f"<HolderState {self.state}>"

@@ -39,7 +39,7 @@ class RetainedGrant(Acquisition):
     """An acquisition that stays here after its release. ``owner`` is a number that stands for a thread or task."""
 
     state: HolderState
-    lost_inside = False  # it was lost while an owner was inside, who has not left yet
+    has_left = False  # its last owner has begun to release it
 
     def __init__(self, holders: StickyHolders, notifier: Notifier, owner: int) -> None:
         super().__init__(holders.options, notifier, owner)
@@ -50,11 +50,16 @@ class RetainedGrant(Acquisition):
         self.state = HolderState(grant.held, self.owner)
         self._holders.retain(self)
 
+    @property
+    def is_entered(self) -> bool:
+        """Whether an owner has to leave it, also if it was lost meanwhile."""
+        return self.state.taken or (self.state.lost_inside and not self.has_left)
+
     def _lost(self, reason: str) -> None:
-        if self.state.lose():
-            self.lost_inside = True
+        self.state.lose()  # an owner that is just leaving may have been faster
+        if self.state.lost_inside:
             self._report_loss(reason)
-        else:
+        elif self.state.state == "lost":  # otherwise it was given up, and its release finds the loss
             self.abandon()  # no owner is inside to release it, and the cluster keeps a revoked grant until then
 
     def _suspicion(self) -> Callable[[], None] | None:
@@ -69,6 +74,7 @@ class RetainedGrant(Acquisition):
         return recall
 
     def _hand_over(self) -> Flow[None]:
+        self._unreported.take()  # no owner is inside, so a loss concerns nobody
         try:
             yield from self.release(HAND_OVER_SECONDS)
         except QuorateError:
@@ -91,8 +97,7 @@ class StickyHolders:
         with self._turn.taken():
             before, self.retained = self.retained, retained
             # An owner that is still inside of the last grant has lost it, and may not know that yet.
-            is_inside = before is not None and (before.state.taken or before.lost_inside)
-            if before is not None and is_inside and before.state.owner != retained.state.owner:
+            if before is not None and before.is_entered and before.state.owner != retained.state.owner:
                 self._lost[before.state.owner] = before
 
     def of(self, owner: Any) -> RetainedGrant | None:
@@ -120,7 +125,7 @@ class StickyHolders:
     def find(self, owner: Any, token: int | None = None) -> RetainedGrant:
         """Return the grant that this caller may release. Another thread may release it too. Raises Rejected."""
         retained = self.of(owner)
-        if retained is None or not (retained.state.taken or retained.lost_inside):
+        if retained is None or not retained.is_entered:
             raise Rejected(f"{self.label} is not held by this caller")
         return retained
 
@@ -141,7 +146,7 @@ class StickyHolders:
         for owner, lost in list(self._lost.items()):
             if lost is retained:
                 self._lost.pop(owner, None)
-        retained.lost_inside = False
+        retained.has_left = True
         yield from retained.release(timeout, retained.loss if retained.state.state == "lost" else None)
 
     def undo(self, owner: Any, depth: int) -> None:
@@ -154,6 +159,7 @@ class StickyHolders:
         if retained.state.owner == owner:
             retained.state.leave(owner)
             if retained.state.state in ("given up", "lost"):
+                retained.has_left = True
                 retained.abandon()
 
     def __repr__(self) -> str:
