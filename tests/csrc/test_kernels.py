@@ -120,4 +120,6 @@ def test_fuzz(fuzzer: Path, tmp_path: Path) -> None:
     corpus = tmp_path / "corpus"
     corpus.mkdir()
     known = [corpus for corpus in [CORPUS / fuzzer.stem] if corpus.is_dir()]
-    run(program, bound, "-max_len=2048", "-timeout=10", "-seed=1", f"-artifact_prefix={tmp_path}/", corpus, *known)
+    # The peak memory of a process includes that of its parent before the fork, so limit single allocations instead.
+    limits = ["-max_len=2048", "-timeout=10", "-rss_limit_mb=0", "-malloc_limit_mb=2048"]
+    run(program, bound, *limits, "-seed=1", f"-artifact_prefix={tmp_path}/", corpus, *known)
