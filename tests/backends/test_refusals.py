@@ -11,6 +11,7 @@ import quorate
 from backends.servers import Cluster
 from backends.setups import put_directly
 from quorate.errors import ConfigError, LimitExceeded, NoQuorum
+from recipes.waiting import until
 
 SERVICES = ("etcd-3.6", "consul-1.8")
 
@@ -43,6 +44,9 @@ def test_unreachable_server_error_has_the_reason(service: str) -> None:
         closed.bind(("127.0.0.1", 0))  # bound, but it does not listen
         url = f"{service}://127.0.0.1:{closed.getsockname()[1]}/?timeout=0.5"
         with quorate.connect(url) as client:
+            with pytest.raises(NoQuorum):
+                client.put("key", b"value")
+            until(lambda: client._core.backend.service.trouble)  # a busy machine may not have tried to connect yet
             with pytest.raises(NoQuorum, match="refused"):
                 client.put("key", b"value")
             with pytest.raises(NoQuorum, match="refused"):

@@ -294,9 +294,15 @@ def test_refusals_until_the_timeout_are_raised(
 ) -> None:
     for node in nodes:
         node.handler = refuses(outcome)
-    with pytest.raises(error):
-        remote.propose(PUT, 0.3).wait()
-    assert len(nodes[0].requests) > 1
+
+    def is_repeated_and_refused() -> bool:
+        before = len(nodes[0].requests)
+        # The outcome is unknown if the last refusal arrives after the timeout.
+        with pytest.raises((error, RequestTimeout)) as caught:
+            remote.propose(PUT, 0.3).wait()
+        return isinstance(caught.value, error) and len(nodes[0].requests) > before + 1
+
+    until(is_repeated_and_refused, LONG)
 
 
 def test_other_refusals_are_raised_at_once(nodes: list[FakeNode], remote: NativeClient) -> None:
