@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from api.faces import WAYS, client_of
-from quorate import QuorateError
+from quorate import QuorateError, SessionLost
 from recipes.waiting import ThreadCall
 
 WAITS = {
@@ -40,3 +40,17 @@ def test_close_ends_a_long_poll(one_node, way, wait, monkeypatch):
         assert polling.wait(30)
     with pytest.raises(QuorateError, match="client is closed"):
         call.result()
+
+
+@pytest.mark.native
+def test_party_whose_client_is_closed_is_not_told_that_no_round_counts_it(one_node, monkeypatch):
+    with one_node.client() as client:
+        events = client._core.backend.events
+
+        def close_first(*query):
+            client.close()
+            return events(*query)
+
+        monkeypatch.setattr(client._core.backend, "events", close_first)
+        with pytest.raises(SessionLost, match="client is closed"):
+            client.barrier("closing-barrier", 2).wait(600)

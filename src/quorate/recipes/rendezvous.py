@@ -22,7 +22,7 @@ from typing import Final, final
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
-from quorate.errors import Indeterminate, NotHappened, SessionLost
+from quorate.errors import Indeterminate, NotHappened, Rejected, SessionLost
 from quorate.limits import BARRIER_PARTIES_MAX
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
@@ -193,9 +193,12 @@ class Rendezvous:
                 is_decided = True  # meanwhile, with or without this party
                 left = context.timeout
                 deadline = time.monotonic() + left
-            page = yield from wait_for_events(
-                context, self._state_key, self._state_key + b"\0", after, min(left, POLL_SECONDS)
-            )
+            try:
+                page = yield from wait_for_events(
+                    context, self._state_key, self._state_key + b"\0", after, min(left, POLL_SECONDS)
+                )
+            except Rejected as closed:  # which would say that no round counts this party
+                raise SessionLost(f"the session was lost while waiting for {self._name}: {closed}") from closed
             if page is None:
                 continue
             if page.compacted:
