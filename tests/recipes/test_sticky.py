@@ -263,3 +263,88 @@ def test_lost_block_raises_although_another_thread_holds_the_lock(threads: quora
         with pytest.raises(LockLost, match="maintenance"):
             one.result()
         assert lock.held, "the end of the lost block released the lock of the new holder"
+
+
+def test_thread_that_lost_a_shared_lock_keeps_its_own_token(threads):
+    lock = threads.sticky_lock("shard")
+    may_leave, tokens = threading.Event(), []
+
+    def succeed():
+        with lock:
+            tokens.append(lock.token)
+            assert may_leave.wait(20)
+            return lock.held, lock.token
+
+    assert lock.acquire()
+    token = lock.token
+    force_release_all(threads, "shard", "maintenance")
+    successor = ThreadCall(succeed)
+    until(lambda: tokens)
+    assert (lock.token, lock.held, lock.remaining) == (token, False, 0)
+    with pytest.raises(Rejected):
+        threads.put("key", b"late", if_fence=("shard", lock.token))
+    with pytest.raises(LockLost):
+        lock.release()
+    may_leave.set()
+    assert successor.result() == (True, tokens[0])
+    assert tokens[0] > token
+
+
+def test_thread_that_leaves_while_its_successor_enters_gets_lock_lost(threads, monkeypatch):
+    lock = threads.sticky_lock("shard")
+    is_entering, may_go_on, may_leave = threading.Event(), threading.Event(), threading.Event()
+    is_entered = RetainedGrant.is_entered.fget
+
+    def pause_the_successor(retained):
+        if threading.current_thread() is not threading.main_thread():
+            is_entering.set()
+            assert may_go_on.wait(20)
+        return is_entered(retained)
+
+    def succeed():
+        with lock:
+            assert may_leave.wait(20)
+            return lock.held
+
+    monkeypatch.setattr(RetainedGrant, "is_entered", property(pause_the_successor))
+    assert lock.acquire()
+    force_release_all(threads, "shard", "maintenance")
+    successor = ThreadCall(succeed)
+    assert is_entering.wait(20)
+    try:
+        with pytest.raises(LockLost):
+            lock.release()
+    finally:
+        may_go_on.set()
+        may_leave.set()
+    assert successor.result()
+
+
+def test_grant_that_is_known_late_does_not_replace_a_newer_one(threads, monkeypatch):
+    lock = threads.sticky_lock("shard")
+    is_granted, may_go_on = threading.Event(), threading.Event()
+    retain = StickyHolders.retain
+
+    def retain_the_first_late(holders, retained):
+        if not is_granted.is_set():
+            is_granted.set()
+            assert may_go_on.wait(20)
+        retain(holders, retained)
+
+    def enter_late():
+        with lock:
+            until(lambda: not lock.held)
+
+    monkeypatch.setattr(StickyHolders, "retain", retain_the_first_late)
+    first = ThreadCall(enter_late)
+    assert is_granted.wait(20)
+    force_release_all(threads, "shard", "maintenance")
+    with lock:
+        token = lock.token
+        may_go_on.set()
+        with pytest.raises(LockLost):
+            first.result()
+        assert (lock.held, lock.token) == (True, token)
+    with lock:
+        assert lock.token == token
+    assert threads.lock("shard").acquire(20)

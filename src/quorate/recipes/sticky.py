@@ -51,6 +51,16 @@ class RetainedGrant(Acquisition):
         self._holders.retain(self)
 
     @property
+    def token(self) -> int:
+        """The fencing token."""
+        return 0 if self.grant is None else self.grant.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the grant is certainly held."""
+        return self.grant is not None and self.grant.held()
+
+    @property
     def is_entered(self) -> bool:
         """Whether an owner has to leave it, also if it was lost meanwhile."""
         return self.state.taken or (self.state.lost_inside and not self.has_left)
@@ -90,19 +100,32 @@ class StickyHolders:
         self.label: Final = options.label
         self.retained: RetainedGrant | None = None  # the newest grant
         self._turn = Turn()  # for threads that were granted the lock
-        self._lost: dict[int, RetainedGrant] = {}  # lost grants whose owners are still inside, if a newer grant exists
+        # Grants before the newest whose owners have not left yet. They are lost, which an owner may not know yet. The
+        # list is replaced, never changed, and before `retained`: an owner must always find its grant in one of them.
+        self._older: list[RetainedGrant] = []
 
     def retain(self, retained: RetainedGrant) -> None:
         """Keep a new grant instead of the last one."""
         with self._turn.taken():
-            before, self.retained = self.retained, retained
-            # An owner that is still inside of the last grant has lost it, and may not know that yet.
-            if before is not None and before.is_entered and before.state.owner != retained.state.owner:
-                self._lost[before.state.owner] = before
+            older, newest = self.retained, retained
+            if older is not None and older.is_held and older.token > newest.token:
+                older, newest = newest, older  # this owner has learned of its grant late
+            # An owner that acquires the lock again without leaving it has given up its lost grant.
+            self._older = [
+                each
+                for each in (*self._older, older)
+                if each is not None and each.is_entered and (each is retained or each.state.owner != retained.owner)
+            ]
+            self.retained = newest
 
     def of(self, owner: Any) -> RetainedGrant | None:
-        """Return the grant in which this owner is inside: the newest, unless it was lost and another one followed."""
-        return (self._lost.get(owner) if self._lost else None) or self.retained
+        """Return the newest grant in which this owner is inside, or else the newest of all."""
+        retained = self.retained
+        if self._older and retained is not None:
+            for each in (retained, *reversed(self._older)):
+                if each.state.owner == owner and each.is_entered:
+                    return each
+        return retained
 
     def depth(self, owner: object) -> int:
         """Return 1 if this owner is inside."""
@@ -113,8 +136,7 @@ class StickyHolders:
         """Acquire the lock in the cluster. The handle has tried to take it again before."""
         retained = self.retained
         if retained is not None and self.depth(owner):
-            token = retained.grant.token if retained.grant is not None else 0
-            raise Rejected(f"{self.label} is held already by this caller (token {token}); release it first")
+            raise Rejected(f"{self.label} is held already by this caller (token {retained.token}); release it first")
         patience = wait_seconds(self.options.context, timeout, self.options.timeout)
         return (yield from RetainedGrant(self, notifier, owner).acquire(patience))
 
@@ -143,16 +165,13 @@ class StickyHolders:
 
     def release(self, retained: RetainedGrant, timeout: float | None) -> Flow[None]:
         """Release the lock in the cluster. Raises LockLost if it was lost."""
-        for owner, lost in list(self._lost.items()):
-            if lost is retained:
-                self._lost.pop(owner, None)
         retained.has_left = True
         yield from retained.release(timeout, retained.loss if retained.state.state == "lost" else None)
 
     def undo(self, owner: Any, depth: int) -> None:
         """An acquisition was interrupted after its flow had ended: the owner is not inside, unless it was before."""
-        if not depth and self.retained is not None:
-            self.drop(self.retained, owner)
+        if not depth and (retained := self.of(owner)) is not None:
+            self.drop(retained, owner)
 
     def drop(self, retained: RetainedGrant, owner: Any) -> None:
         """Taking or leaving the lock was interrupted: the owner is not inside, and what it released is released."""
@@ -179,27 +198,25 @@ class StickyView(Handle):
     @property
     def token(self) -> int:
         """The fencing token of the grant. It stays the same until another process has had the lock."""
-        retained = self._holders.retained
-        if retained is None or retained.grant is None:
+        retained = self._holders.of(self._owner())
+        if retained is None:
             raise Rejected(f"{self._holders.label} has no token: it was never held here")
-        return retained.grant.token
+        return retained.token
 
     def _held_by_caller(self) -> bool:
-        retained = self._holders.retained
-        return retained is not None and retained.state.taken and retained.grant is not None and retained.grant.held()
+        retained = self._holders.of(self._owner())
+        return retained is not None and retained.state.taken and retained.is_held
 
     @property
     def kept(self) -> bool:
         """Whether the lock is still here and certainly held, so that taking it again needs no round trip."""
         retained = self._holders.retained
-        if retained is None or retained.grant is None or retained.state.state not in ("taken", "idle"):
-            return False
-        return retained.grant.held()
+        return retained is not None and retained.state.state in ("taken", "idle") and retained.is_held
 
     @property
     def remaining(self) -> float:
         """Seconds for which it is certainly held without another renewal, or 0."""
-        retained = self._holders.retained
+        retained = self._holders.of(self._owner())
         return 0.0 if retained is None or retained.grant is None else retained.grant.remaining
 
     def _remember(self, block: Block) -> None:
@@ -257,7 +274,7 @@ class TaskRetaking(TaskHandle):
     _holders: StickyHolders
 
     def _owner(self) -> int:
-        return _current_task()
+        return id(super()._owner())
 
     async def acquire(self, timeout: float | None = None) -> bool:
         """Take the lock: at once if it is still here, otherwise wait up to ``timeout`` seconds.
