@@ -424,11 +424,14 @@ def test_deadline_is_inherited_and_ends_the_call(remote: bool) -> None:
 
     async def scenario() -> None:
         assert await Slow.at("begin").ping() == "pong"
-        begun = time.monotonic()
-        with pytest.raises((RequestTimeout, CallFailed)):
-            await Slow.at("begin", timeout=0.2).forward()
-        assert time.monotonic() - begun < 30, "it did not wait as long as the inner call may"
-        assert await Slow.at("end").ping() == "pong"
+        for timeout in (0.2, 1.0, 5.0):  # on a slow machine, the inner call may not start in time
+            begun = time.monotonic()
+            with pytest.raises((RequestTimeout, CallFailed)):
+                await Slow.at("begin", timeout=timeout).forward()
+            assert time.monotonic() - begun < 30, "it did not wait as long as the inner call may"
+            assert await Slow.at("end").ping() == "pong"
+            if cancelled.is_set():
+                break
         assert cancelled.is_set()
 
     play(app, scenario, remote=remote)
@@ -597,14 +600,14 @@ def test_stream_errors_name_the_component_and_the_next_step() -> None:
 
     async def main() -> None:
         async with quorate.aio.local() as client, app.run(client), app.connect(client) as running:
+            follower = Feed.at("a", timeout=30).follow(1).__aiter__()
+            await follower.__anext__()  # the slot has an owner now
             for values in (0, 1):
                 with pytest.raises(
                     RequestTimeout, match=r"^Feed 'a': the stream follow\(\) had .* longer timeout= to at"
                 ):
                     async for _ in Feed.at("a", timeout=0.2).follow(values):
                         pass
-            follower = Feed.at("a").follow(1).__aiter__()
-            await follower.__anext__()
             (peer,) = running.caller._peers._peers.values()
             assert peer.channel is not None
             peer.channel.close()

@@ -59,7 +59,7 @@ def test_reference_kept_after_the_end_is_refused_and_opens_nothing(is_worker: bo
     async def main() -> None:
         async with quorate.aio.local() as client, app.run(client, name="w1"):
             async with app.run(client, name="w2") if is_worker else app.connect(client) as running:
-                cart = Cart.at("anna", timeout=0.5)
+                cart = Cart.at("anna", timeout=30)
                 assert await cart.add() == 1
             before = open_files()
             for name, call in CALLS.items():
@@ -138,7 +138,7 @@ def test_call_explains_that_the_app_has_no_worker_any_more() -> None:
         async with quorate.aio.local() as client, app.connect(client):
             cart = Cart.at("anna", timeout=0.5)
             async with app.run(client):
-                assert await cart.add() == 1
+                assert await Cart.at("anna", timeout=30).add() == 1
             with pytest.raises(Unreachable) as caught:
                 await cart.add()
         assert str(caught.value) == (

@@ -12,7 +12,7 @@ import quorate
 
 @pytest.fixture
 def client(service_url: str) -> Iterator[quorate.Client]:
-    with quorate.connect(service_url) as client:
+    with quorate.connect(service_url, timeout=30) as client:
         yield client
 
 

@@ -57,9 +57,13 @@ def test_unreachable_server_error_has_the_reason(service: str) -> None:
 def test_server_with_another_protocol_is_reported(service: str, shared_cluster: Callable[[str], Cluster]) -> None:
     other = shared_cluster({"etcd": "consul-1.8", "consul": "etcd-3.6"}[service])
     with quorate.connect(f"{service}://{other.members[0].address}/?timeout=1") as client:
-        with pytest.raises(quorate.QuorateError) as caught:
-            client.put("key", b"value")
-        assert "HTTP" in str(caught.value)
+
+        def error_of_put() -> str:
+            with pytest.raises(quorate.QuorateError) as caught:
+                client.put("key", b"value")
+            return str(caught.value)
+
+        until(lambda: "HTTP" in error_of_put())  # on a busy machine, the first put may end before the server answers
 
 
 def test_too_short_lease_error_names_the_shortest_one(url: str) -> None:

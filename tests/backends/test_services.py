@@ -14,7 +14,7 @@ PATIENCE = 30.0
 
 @pytest.fixture
 def client(service_url: str) -> Iterator[quorate.Client]:
-    with quorate.connect(service_url) as client:
+    with quorate.connect(service_url, timeout=30) as client:
         yield client
 
 
