@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import quorate.app as q
-from backends.servers import Cluster, Unavailable
+from backends.servers import PATIENCE, Cluster, Unavailable
 
 app = q.App("defaults")
 
@@ -21,7 +21,7 @@ class Greeter(q.Component[str]):
 
 async def greet(url: str) -> str:
     async with app.run(url):
-        return await Greeter.at("anna").greet()
+        return await Greeter.at("anna", timeout=PATIENCE).greet()
 
 
 def test_single_worker_serves_all_keys(service_url: str) -> None:
