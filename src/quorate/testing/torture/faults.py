@@ -423,6 +423,8 @@ class FaultInjector:
         """Add a member, and then remove the victim, so that there are never fewer voters than before."""
         new_member = self.cluster.add(self.client, CHANGE_SECONDS)
         self.record.add("note", node=new_member.name, text="added")
+        if self.workers is not None:
+            self.workers.url = self.cluster.url
         self.cluster.remove(self.client, victim, CHANGE_SECONDS)
         self.record.add("note", node=victim.name, text="removed")
         return _nothing

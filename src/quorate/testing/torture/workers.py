@@ -27,7 +27,8 @@ class Workers:
         self.children: Final = [
             Child(f"worker-{number}", "quorate.testing.torture.components") for number in range(COUNT)
         ]
-        self._url = url
+        self.url = url
+        """For workers that start from now on. Running ones learn of new members by themselves."""
         # The variable is always set, so that the workers never use a database of the user.
         store = "" if database is None else database.store_url()
         self._environment = {LEDGER: str(self.ledger), "QUORATE_APP_STORE": store}
@@ -38,7 +39,7 @@ class Workers:
         """Start a worker, unless it runs, and do not wait for it."""
         if not child.running:
             child.stop()
-            child.start({"url": self._url, "name": child.name}, environment=self._environment, errors=self._log)
+            child.start({"url": self.url, "name": child.name}, environment=self._environment, errors=self._log)
 
     def disturb(self, child: Child, how: str) -> Callable[[], None]:
         """Kill, stop or pause a worker, and return a function that brings it back.
