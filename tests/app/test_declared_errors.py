@@ -57,7 +57,7 @@ ERRORS = {
     "file": lambda: NoFile(2, "missing", "a.txt"),
     "gone": lambda: Gone(days=(1,)),
     "opaque": lambda: Closed(object()),
-    "huge": lambda: Closed([bytes(5_000_000)]),
+    "huge": lambda: Closed(["x" * 1_100_000]),
     "unreadable": lambda: Closed({Day(6): "Saturday"}),
     "bug": lambda: KeyError("bug"),
 }
@@ -142,7 +142,7 @@ async def test_caller_without_the_class_gets_call_failed_with_the_original():
 
 @pytest.mark.parametrize(
     ("name", "reason"),
-    [("opaque", "cannot be encoded"), ("huge", "take 10,000,"), ("unreadable", "cannot be restored")],
+    [("opaque", "cannot be encoded"), ("huge", "take 2,200,"), ("unreadable", "cannot be restored")],
 )
 def test_error_whose_attributes_cannot_travel_becomes_call_failed(name, reason, caplog):
     with pytest.raises(CallFailed, match="raised Closed"):

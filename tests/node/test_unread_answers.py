@@ -31,8 +31,9 @@ def memory(process: int, name: str) -> int:
 
 
 @pytest.fixture
-def address(tmp_path: Path) -> Iterator[str]:
+def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """A node that may grow by 1 GiB. Its own bound has to stop it well before that."""
+    monkeypatch.setattr("quorate.client.native.TTL_SECONDS", PATIENCE)  # a slow machine copies for many seconds
     with free_sockets(1)[0] as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
     with Command("serve", "--name=a", "--durability=memory", "--listen", address, cwd=tmp_path) as node:
