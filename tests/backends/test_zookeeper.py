@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import threading
 import time
@@ -15,6 +16,7 @@ import quorate
 from backends.endings import end_from_outside
 from backends.servers import Cluster
 from quorate import op
+from quorate.backends.zookeeper.probes import Probes
 from quorate.errors import AccessDenied, LimitExceeded, LockLost, NoQuorum
 from recipes.waiting import ThreadCall, until
 
@@ -150,6 +152,54 @@ def test_missing_answer_ends_the_connection_but_not_the_session(client: quorate.
     assert isinstance(unanswered.exception, RuntimeError)
     assert client.lock("x", lease=5.0).acquire(20)
     assert client._core.backend.pooled(5.0)._session is session
+
+
+def test_session_is_not_offered_to_a_frozen_server(cluster: Cluster) -> None:
+    """Waiting for such a server twice takes half of the time that a session has to find another."""
+    with socket.socket() as frozen, contextlib.ExitStack() as visitors:
+        frozen.bind(("127.0.0.1", 0))
+        url = f"{cluster.url},127.0.0.1:{frozen.getsockname()[1]}/frozen/?timeout=20"
+        with quorate.connect(url) as client, client.session(ttl=40) as session:
+            client.put("k", b"", session=session)
+            kazoo = session._client_session._session._connection.client
+            frozen.listen(100)  # the system accepts connections, as it does for a paused process
+            frozen.setblocking(False)
+            received = []
+            reconnections = 0
+            while not received or reconnections < 10:
+                line = kazoo._connection._socket
+                line.shutdown(socket.SHUT_RDWR)
+                until(lambda: kazoo._connection._socket is not line and kazoo.connected)  # noqa: B023
+                reconnections += 1
+                with contextlib.suppress(BlockingIOError):
+                    received.append(visitors.enter_context(frozen.accept()[0]).recv(100))
+            assert set(received) == {b"srvr"}
+            client.put("k", b"same session", session=session)
+
+
+def test_probes_skip_a_silent_server_until_it_reacts() -> None:
+    resumed = threading.Event()
+    near, paused = ("near", "127.0.0.1", 1), ("paused", "127.0.0.1", 2)
+    probes = Probes(lambda address: address is near or resumed.wait())
+    until(lambda: not probes.skips(near))
+    assert all(probes.skips(paused) for _ in range(3))
+    resumed.set()
+    until(lambda: not probes.skips(paused))
+
+
+@pytest.mark.parametrize("another_reacts", [False, True])
+def test_probe_that_timed_out_counts_only_if_another_server_reacts(another_reacts: bool) -> None:
+    asked = []
+
+    def ask(address: Any) -> None:
+        asked.append(address[0])
+        raise ConnectionRefusedError if address[0] == "other" else TimeoutError
+
+    probes = Probes(ask)
+    if another_reacts:
+        until(lambda: not probes.skips(("other", "127.0.0.1", 1)))
+    until(lambda: not probes.skips(("silent", "127.0.0.1", 2)) or asked.count("silent") == 3)
+    assert asked.count("silent") == (3 if another_reacts else 1)
 
 
 def test_waiters_that_gave_up_block_no_one_else(client: quorate.Client) -> None:

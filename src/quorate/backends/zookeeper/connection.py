@@ -30,6 +30,7 @@ from kazoo.protocol.serialization import Connect
 from kazoo.protocol.states import KazooState, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, failed, no_pause
+from quorate.backends.zookeeper.probes import Address, Probes
 from quorate.backends.zookeeper.wire import Handler
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
@@ -118,6 +119,9 @@ class Connection:
         self.client._connection._read_response = self._read_answer
         self._expand = self.client._connection._expand_client_hosts
         self.client._connection._expand_client_hosts = self._resolve
+        self._attempt = self.client._connection._connect_attempt
+        self.client._connection._connect_attempt = self._try_server
+        self._probes = Probes(lambda address: self._describe(address, self.ttl / (2 * len(client.hosts))))
         self._authenticate = self.client._connection._authenticate_with_sasl
         self.client._connection._authenticate_with_sasl = self._log_in
         self._denial = "ZooKeeper refused the user or password"
@@ -134,6 +138,13 @@ class Connection:
     def deadline(self) -> float:
         """See :attr:`quorate.backends.service.Session.deadline`."""
         return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
+
+    def _try_server(self, host: str, ip: str, port: int, retry: Any) -> Any:
+        """Connect to a server and use it until the connection ends. An open session skips a silent server."""
+        if self.id and len(self.client.hosts) > 1 and self._probes.skips((host, ip, port)):
+            self._handler.trouble = self._handler.trouble or f"{ip}:{port} does not answer"
+            return None
+        return self._attempt(host, ip, port, retry)
 
     def _introduce(self, timeout: float, request: Any, xid: int | None = None) -> Any:
         """Send a request that starts a connection, and store the negotiated timeout, which kazoo does not provide."""
@@ -152,6 +163,7 @@ class Connection:
         if isinstance(request, Connect) and answer[0].time_out > 0:
             self.ttl = answer[0].time_out / 1000
             self._confirmed = max(self._confirmed, began)
+            self._probes.forget()
         return answer
 
     def _log_in(self, host: str, timeout: float) -> None:
@@ -237,7 +249,7 @@ class Connection:
         self._closed.set(None)
 
     def renew(self) -> None:
-        """Renew the deadcommand. If a server does not answer, connect to another one while there is time."""
+        """Renew the deadline. If a server does not answer, connect to another one while there is time."""
         if self.is_over or not self.client.connected:
             self._renewing_since = None
             self._handler.make_calls()  # they were waiting for a connection
@@ -267,11 +279,16 @@ class Connection:
         return self._sent(result, True)
 
     def describe_server(self) -> str:
-        """Wait for the answer to the command `srvr`. kazoo's own method leaks its socket if there is none."""
+        """Return what the current server says about itself."""
         current = self.client._connection._socket
-        name = getattr(current, "server_hostname", "")
-        with contextlib.closing(self._handler.create_connection(current.getpeername()[:2], self.ttl, name)) as command:
-            command.settimeout(COMMAND_SECONDS)
+        ip, port = current.getpeername()[:2]
+        return self._describe((getattr(current, "server_hostname", ""), ip, port), COMMAND_SECONDS)
+
+    def _describe(self, address: Address, timeout: float) -> str:
+        """Wait for the answer to the command `srvr`. kazoo's own method leaks its socket if there is none."""
+        name, ip, port = address
+        with contextlib.closing(self._handler.connect((ip, port), timeout, name)) as command:
+            command.settimeout(timeout)
             command.sendall(b"srvr")
             return str(command.recv(4096), errors="replace")
 

@@ -1,6 +1,7 @@
 """ZooKeeper as a service: connects the parts of this package.
 
-Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py`.
+Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py`
+and avoids silent servers (`probes.py`).
 `names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and `writer.py` writes them.
 """
 

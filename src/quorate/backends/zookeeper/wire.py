@@ -137,18 +137,22 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         return super().create_socket_pair()
 
     def create_connection(self, address: tuple[str, int], timeout: float, hostname: str = "", **_: Any) -> Any:
-        """Connect to a server, but leave time to try others. kazoo would wait for one as long as a session lives.
-
-        kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
-        """
+        """Connect to a server, but leave time to try others. kazoo would wait for one as long as a session lives."""
         try:
-            connected = super().create_connection(address, timeout=timeout / (2 * self._servers))
-            if self._context is not None:
-                connected = self._context.wrap_socket(connected, server_hostname=hostname or address[0])
+            return _Socket(self.connect(address, timeout / (2 * self._servers), hostname))
         except Exception as error:
             self.trouble = f"{address[0]}:{address[1]}: {error}"
             raise
-        return _Socket(connected)
+
+    def connect(self, address: tuple[str, int], timeout: float, hostname: str) -> Any:
+        """Return a socket that is connected to a server.
+
+        kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
+        """
+        connected = super().create_connection(address, timeout=timeout)
+        if self._context is None:
+            return connected
+        return self._context.wrap_socket(connected, server_hostname=hostname or address[0])
 
     def start(self) -> None:
         self._running = True

@@ -167,7 +167,7 @@ class ProxiedConnection:
         if self.source is not None:
             return
         received = b"".join(data for _, data in self.caller.queue)
-        if len(received) >= 5 and (received[:3] != b"QRT" or received[4] != HELLO):
+        if not b"QRT".startswith(received[:3]) or (len(received) >= 5 and received[4] != HELLO):
             self.source = CLIENT
         elif len(received) >= HELLO_BYTES:
             node = int.from_bytes(received[HELLO_BYTES - 8 : HELLO_BYTES], "little")
