@@ -101,28 +101,21 @@ def test_stopped_holder_cannot_write_after_it_resumes(client: quorate.Client, ho
     assert row.value == b"new"
 
 
-def test_lock_survives_a_killed_leader(servers: Servers, client: quorate.Client) -> None:
-    with client.lock("shared", lease=10) as lock:
-        leader = servers.cluster.leader()
-        leader.kill()
-        try:
-            client.put("state", b"1", if_fence=("shared", lock.token))
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_lock_survives_a_failed_leader(servers: Servers, url: str, fault: str) -> None:
+    """An election may take several rounds, so the lock and the write have longer leases than the default."""
+    with (
+        quorate.connect(url) as client,
+        client.session(ttl=20) as session,
+        client.lock(fault, lease=20) as lock,
+    ):
+        client.put("state", b"0")
+        with servers.fault(fault, servers.cluster.leader()):
+            deadline = lock.remaining + time.monotonic()
+            client.put("state", b"1", if_fence=(fault, lock.token), session=session)
+            until(lambda: time.monotonic() + lock.remaining > deadline + 1 or not lock.held)  # renewed by a new leader
             assert lock.held
-        finally:
-            leader.start()
-            servers.cluster.leader()
-
-
-def test_lock_survives_a_paused_leader(servers: Servers, client: quorate.Client) -> None:
-    with client.lock("shared", lease=10) as lock:
-        leader = servers.cluster.leader()
-        leader.pause()
-        try:
-            client.put("state", b"1", if_fence=("shared", lock.token))
-            assert lock.held
-        finally:
-            leader.resume()
-            servers.cluster.leader()
+        servers.cluster.leader()
 
 
 def test_disconnected_client_loses_its_lock_before_others_get_it(servers: Servers, url: str) -> None:

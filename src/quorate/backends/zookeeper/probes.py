@@ -1,7 +1,7 @@
 """Finds out whether a server of ZooKeeper reacts, without waiting long for one that does not.
 
-kazoo tries one server after the other, in a new random order each round. A paused or unreachable server costs it a whole
-timeout each time, even while another server is ready. Two such waits are half of the time that a session has.
+kazoo tries one server after the other, in a new random order each round. A paused or unreachable server costs it a
+whole timeout each time, even while another server is ready. Two such waits are half of the time that a session has.
 """
 
 from __future__ import annotations
