@@ -85,17 +85,21 @@ async def test_value_of_an_operator_displaces_results(rig):
     assert await Scanner.at("a", timeout=PATIENCE).size() == 1_000_000
 
 
-@pytest.mark.parametrize("last", ["result", "value"])
+@pytest.mark.parametrize("last", ["result", "value", "names"])
 @rigged
 async def test_results_leave_room_for_the_names_of_cleared_maps(rig, last):
     Scanner = declare_scanner(rig)
     await rig.start()
     scanner = Scanner.at("a", timeout=PATIENCE)
-    await scanner.clear_maps(600)
+    if last != "names":
+        await scanner.clear_maps(600)
     numbers = [1, 2, 3, 4] if last == "value" else [1, 2, 3, 4, 5]
     assert [await scan_as_other_caller(Scanner, number, 1) for number in numbers] == numbers
     if last == "value":
         await scanner.store_plainly(240_000)
+    if last == "names":
+        await scanner.store_plainly(45_000)
+        await scanner.clear_maps(60)
     assert [await scan_as_other_caller(Scanner, number, 1) for number in numbers] == numbers
 
 

@@ -396,6 +396,9 @@ class _Map(StateMap[T]):
     async def clear(self) -> None:
         self._view.attempted_writes += 1
         await self._view.prepare("self.state.map()")
+        key = self._view.key
+        if key.size > key.slot.storage.store.value_max // 2:  # the head gets the name of this map
+            await self._view.prepare(value_bytes=sum(map(len, key.latest.value)) + len(self._quoted))
         changes, head = self._view.edit(), self._view.key.latest
         changes.add(Entry("sweep", self._entry_name(head, ""), b"", 0.0))
         changes.generations[self._name] = self._generation(head) + 1
