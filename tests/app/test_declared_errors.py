@@ -60,6 +60,7 @@ ERRORS = {
     "huge": lambda: Closed(["x" * 1_100_000]),
     "unreadable": lambda: Closed({Day(6): "Saturday"}),
     "bug": lambda: KeyError("bug"),
+    "wordy": lambda: ValueError("x" * 300_000),
 }
 
 
@@ -148,6 +149,14 @@ def test_error_whose_attributes_cannot_travel_becomes_call_failed(name, reason, 
     with pytest.raises(CallFailed, match="raised Closed"):
         play(app, lambda: Chain.at(0).fail(name))
     assert f"Closed arrives as CallFailed, because its attributes {reason}" in caplog.text
+
+
+def test_log_has_the_place_of_an_error_but_only_the_start_of_a_long_text(caplog):
+    with pytest.raises(CallFailed, match="raised ValueError: xxx"):
+        play(app, lambda: Chain.at(0).fail("wordy"))
+    assert "raise ERRORS[name]()" in caplog.text
+    assert "more characters" in caplog.text
+    assert len(caplog.text) < 50_000
 
 
 @pytest.mark.parametrize("cls", [int, SystemExit, quorate.Moved, type("TooLow", (Exception,), {})])

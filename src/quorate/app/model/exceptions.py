@@ -9,6 +9,7 @@ import math
 import signal
 import threading
 import time
+import traceback
 from typing import Any, Final, final, get_type_hints
 
 import msgspec
@@ -21,6 +22,8 @@ __all__ = ["Exceptions", "is_outage"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The attributes of a declared exception share one answer with its texts, and with those of a nested call."""
+LOGGED_CHARACTERS_MAX: Final = 20_000
+"""Of the text of an exception. Writing megabytes to a log would keep the worker from all other work."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -64,14 +67,18 @@ class Exceptions:
             failure.__cause__, failure._declared = error.original, error._declared
         else:
             failure._declared = self._encode(error)
+        shown = _shortened(str(failure))
         if isinstance(error, QuorateError) and is_outage(failure):  # every retry of every key fails in the same way
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
-                _log.warning("%s", failure)
-        elif not failure._declared:
-            _log.warning("%s", failure, exc_info=error)
-        elif not has_caller:
-            _log.warning("%s", failure)
+                _log.warning("%s", shown)
+        elif failure._declared:
+            if not has_caller:
+                _log.warning("%s", shown)
+        elif len(text) <= LOGGED_CHARACTERS_MAX:
+            _log.warning("%s", shown, exc_info=error)
+        else:  # with `exc_info`, the handler would write the whole text
+            _log.warning("%s\n%s", shown, "".join(traceback.format_tb(error.__traceback__)).rstrip())
         return failure
 
     def _encode(self, error: BaseException) -> bytes:
@@ -152,6 +159,11 @@ def _can_be_ctrl_c() -> bool:
         threading.current_thread() is threading.main_thread()
         and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     )
+
+
+def _shortened(text: str) -> str:
+    rest = len(text) - LOGGED_CHARACTERS_MAX
+    return text if rest <= 0 else f"{text[:LOGGED_CHARACTERS_MAX]}... ({rest:,} more characters)"
 
 
 def _text_of(error: BaseException) -> str:
