@@ -157,6 +157,20 @@ def test_local_reads_do_not_go_back_after_a_restart(tmp_path: Path) -> None:
         node.stop()
 
 
+def test_watch_of_settings_survives_a_restart_and_ends_with_its_client(tmp_path: Path) -> None:
+    with quorate.Node("a", data_dir=tmp_path / "a") as node, node.client() as client:
+        client.put("settings/rate", b"1", timeout=30)
+        updates = client.mapping("settings/", timeout=30).watch()
+        assert updates.next(30) == {"rate": 1}
+        node.stop()
+        node.start()
+        client.put("settings/rate", b"2", timeout=30)
+        assert updates.next(30) == {"rate": 2}
+        node.stop()
+        client.close()
+        assert list(updates) == []
+
+
 def test_closed_client_raises_rejected() -> None:
     client = quorate.local()
     inside = client.namespace("app/")

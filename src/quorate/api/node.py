@@ -200,7 +200,10 @@ class Node:
         return core
 
     def client(self) -> Client:
-        """Return a client of the cluster that uses this node. It is closed with the node.
+        """Return a client of the cluster that uses this node.
+
+        While the node is stopped, its calls raise NodeFailed. Its live settings and services keep their last values,
+        and follow the cluster again after :meth:`start`. Close the client to end them.
 
         The client of a shared node goes on while the node moves to another process, and works in forked children.
         """
