@@ -12,7 +12,8 @@ import quorate
 import quorate.aio
 from quorate.errors import InvalidArgument, LockLost, NotHappened, Rejected
 from quorate.recipes.sticky import RetainedGrant, StickyHolders
-from recipes.waiting import ThreadCall, force_release_all, lock_options, queue_of, until
+from quorate.store import commands
+from recipes.waiting import AT_ONCE, ThreadCall, force_release_all, lock_options, queue_of, until
 
 
 def test_sticky_lock_is_taken_again_with_the_same_token(client: Any) -> None:
@@ -160,6 +161,27 @@ def test_holder_that_notices_a_loss_before_the_watcher_gets_lock_lost(threads, m
     assert until(lambda: reasons) == ["released by an operator: maintenance"]
     with lock:
         assert lock.held
+
+
+def test_loss_during_the_hand_over_of_an_idle_lock_is_not_reported(threads, monkeypatch):
+    reported = []
+    release, has_ended = RetainedGrant.release, threading.Event()
+
+    def release_after_a_loss(retained, *arguments):
+        retained._notifier = AT_ONCE
+        yield from threads._core.backend.write(commands.force_release(threads._core.prefix + b"shard", "gone"), 20.0)
+        try:
+            yield from release(retained, *arguments)
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(RetainedGrant, "release", release_after_a_loss)
+    lock = threads.sticky_lock("shard", on_lost=reported.append)
+    with lock:
+        pass
+    with threads.lock("shard", timeout=20):
+        assert has_ended.wait(20)
+    assert reported == []
 
 
 def test_holder_that_leaves_while_a_loss_is_reported_gets_lock_lost(threads):
