@@ -50,6 +50,12 @@ class Day:
     number: int
 
 
+def caused_by(cause):
+    error = ValueError("xxx")
+    error.__cause__ = cause
+    return error
+
+
 ERRORS = {
     "low": lambda: TooLow(Bid(cents=5), step=Decimal("0.5")),
     "far": lambda: FarTooLow(Bid(cents=5), step=Decimal("0.5")),
@@ -61,6 +67,7 @@ ERRORS = {
     "unreadable": lambda: Closed({Day(6): "Saturday"}),
     "bug": lambda: KeyError("bug"),
     "wordy": lambda: ValueError("x" * 300_000),
+    "wordy cause": lambda: caused_by(ValueError("x" * 300_000)),
 }
 
 
@@ -151,9 +158,10 @@ def test_error_whose_attributes_cannot_travel_becomes_call_failed(name, reason, 
     assert f"Closed arrives as CallFailed, because its attributes {reason}" in caplog.text
 
 
-def test_log_has_the_place_of_an_error_but_only_the_start_of_a_long_text(caplog):
+@pytest.mark.parametrize("name", ["wordy", "wordy cause"])
+def test_log_has_the_place_of_an_error_but_only_the_start_of_a_long_text(name, caplog):
     with pytest.raises(CallFailed, match="raised ValueError: xxx"):
-        play(app, lambda: Chain.at(0).fail("wordy"))
+        play(app, lambda: Chain.at(0).fail(name))
     assert "raise ERRORS[name]()" in caplog.text
     assert "more characters" in caplog.text
     assert len(caplog.text) < 50_000

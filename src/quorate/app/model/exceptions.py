@@ -72,13 +72,10 @@ class Exceptions:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", shown)
-        elif failure._declared:
-            if not has_caller:
-                _log.warning("%s", shown)
-        elif len(text) <= LOGGED_CHARACTERS_MAX:
-            _log.warning("%s", shown, exc_info=error)
-        else:  # with `exc_info`, the handler would write the whole text
-            _log.warning("%s\n%s", shown, "".join(traceback.format_tb(error.__traceback__)).rstrip())
+        elif not failure._declared:
+            _log_traceback(shown, error)
+        elif not has_caller:
+            _log.warning("%s", shown)
         return failure
 
     def _encode(self, error: BaseException) -> bytes:
@@ -159,6 +156,16 @@ def _can_be_ctrl_c() -> bool:
         threading.current_thread() is threading.main_thread()
         and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     )
+
+
+def _log_traceback(message: str, error: BaseException) -> None:
+    if not _log.isEnabledFor(logging.WARNING):
+        return
+    pieces = traceback.format_exception(error)
+    if max(map(len, pieces)) <= LOGGED_CHARACTERS_MAX:
+        _log.warning("%s", message, exc_info=error)
+    else:  # with `exc_info`, the handler would write the whole text of the error and of its causes
+        _log.warning("%s\n%s", message, "\n".join(_shortened(piece.rstrip("\n")) for piece in pieces))
 
 
 def _shortened(text: str) -> str:
