@@ -172,7 +172,9 @@ def test_session_is_not_offered_to_a_frozen_server(cluster: Cluster) -> None:
                 until(lambda: kazoo._connection._socket is not line and kazoo.connected)  # noqa: B023
                 reconnections += 1
                 with contextlib.suppress(BlockingIOError):
-                    received.append(visitors.enter_context(frozen.accept()[0]).recv(100))
+                    visitor = visitors.enter_context(frozen.accept()[0])
+                    visitor.settimeout(20)
+                    received.append(visitor.recv(100))
             assert set(received) == {b"srvr"}
             client.put("k", b"same session", session=session)
 
@@ -187,19 +189,28 @@ def test_probes_skip_a_silent_server_until_it_reacts() -> None:
     until(lambda: not probes.skips(paused))
 
 
-@pytest.mark.parametrize("another_reacts", [False, True])
-def test_probe_that_timed_out_counts_only_if_another_server_reacts(another_reacts: bool) -> None:
-    asked = []
+def test_server_is_tried_after_its_probe_has_timed_out() -> None:
+    """A proxy may hold back probes and still pass sessions, while another address refuses both."""
 
     def ask(address: Any) -> None:
-        asked.append(address[0])
-        raise ConnectionRefusedError if address[0] == "other" else TimeoutError
+        raise ConnectionRefusedError if address[0] == "dead" else TimeoutError
 
     probes = Probes(ask)
-    if another_reacts:
-        until(lambda: not probes.skips(("other", "127.0.0.1", 1)))
-    until(lambda: not probes.skips(("silent", "127.0.0.1", 2)) or asked.count("silent") == 3)
-    assert asked.count("silent") == (3 if another_reacts else 1)
+    until(lambda: not probes.skips(("dead", "127.0.0.1", 1)))
+    until(lambda: not probes.skips(("proxy", "127.0.0.1", 2)))
+    assert not probes.skips(("proxy", "127.0.0.1", 2))
+
+
+def test_server_is_tried_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = threading.Thread.start
+
+    def start_unless_probe(thread: threading.Thread) -> None:
+        if thread.name == "quorate-zookeeper-probe":
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_unless_probe)
+    assert not Probes(lambda address: None).skips(("a", "127.0.0.1", 1))
 
 
 def test_waiters_that_gave_up_block_no_one_else(client: quorate.Client) -> None:

@@ -42,6 +42,8 @@ MARGIN_SHARE: Final = 1 / 3
 SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
+PROBE_SHARE: Final = 1 / 4
+"""The longest time for which a silent server is skipped, as a share of the timeout."""
 COMMAND_SECONDS: Final = 2.0
 
 SASL_REQUIRED: Final = (
@@ -121,7 +123,7 @@ class Connection:
         self.client._connection._expand_client_hosts = self._resolve
         self._attempt = self.client._connection._connect_attempt
         self.client._connection._connect_attempt = self._try_server
-        self._probes = Probes(lambda address: self._describe(address, self.ttl / (2 * len(client.hosts))))
+        self._probes = Probes(lambda address: self._describe(address, self.ttl * PROBE_SHARE))
         self._authenticate = self.client._connection._authenticate_with_sasl
         self.client._connection._authenticate_with_sasl = self._log_in
         self._denial = "ZooKeeper refused the user or password"

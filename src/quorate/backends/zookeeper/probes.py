@@ -6,6 +6,7 @@ whole timeout each time, even while another server is ready. Two such waits are 
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from typing import Final, final
@@ -20,50 +21,31 @@ Address = tuple[str, str, int]
 
 
 @final
-class _Probe(threading.Thread):
-    def __init__(self, ask: Callable[[Address], object], address: Address) -> None:
-        super().__init__(name="quorate-zookeeper-probe", daemon=True)
-        self._ask = ask
-        self._address = address
-        self.timed_out = False
-
-    def run(self) -> None:
-        try:
-            self._ask(self._address)
-        except OSError as error:  # a refusal is a reaction too, and the attempt to connect reports its reason
-            self.timed_out = isinstance(error, TimeoutError)
-
-
-@final
 class Probes:
-    """The probes of one connection, for its thread alone. ``ask`` waits for any answer of a server."""
+    """Asks each server once per outage. ``ask`` waits for any answer. Only the connection's thread may use this."""
 
     def __init__(self, ask: Callable[[Address], object]) -> None:
         self._ask = ask
-        self._running: dict[Address, _Probe] = {}
-        self._some_react = False
-        self._has_given_up = False
+        self._threads: dict[Address, threading.Thread] = {}
 
     def skips(self, address: Address) -> bool:
-        """Return whether to pass over a server in this round. The next call continues with the same probe.
+        """Return whether to pass over a server in this round, because its probe is still waiting.
 
-        If a probe times out before any server has reacted, none is skipped, because a proxy may hold back the probes.
+        After a timeout the server is tried anyway, because a proxy may hold back probes and pass sessions.
         """
-        if self._has_given_up:
-            return False
-        probe = self._running.pop(address, None)
-        if probe is None:
-            probe = _Probe(self._ask, address)
-            probe.start()
-            probe.join(WAIT_SECONDS)
-        if probe.is_alive():
-            self._running[address] = probe
-            return True
-        self._some_react = self._some_react or not probe.timed_out
-        self._has_given_up = not self._some_react
-        return probe.timed_out and self._some_react
+        thread = self._threads.get(address)
+        if thread is None:
+            thread = threading.Thread(target=self._probe, args=(address,), name="quorate-zookeeper-probe", daemon=True)
+            self._threads[address] = thread
+            with contextlib.suppress(RuntimeError):  # the process can start no more threads
+                thread.start()
+                thread.join(WAIT_SECONDS)
+        return thread.is_alive()
+
+    def _probe(self, address: Address) -> None:
+        with contextlib.suppress(OSError):  # the attempt to connect reports the reason
+            self._ask(address)
 
     def forget(self) -> None:
         """Drop the probes of an outage that is over."""
-        self._running.clear()
-        self._some_react = self._has_given_up = False
+        self._threads.clear()
