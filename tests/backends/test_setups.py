@@ -94,6 +94,17 @@ def test_put_many_reports_the_pairs_written_before_its_session_was_lost(plain_ur
         assert client.get("second") is None
 
 
+def test_session_sends_nothing_after_its_deadline_although_its_timer_is_late(plain_url):
+    with connect(plain_url) as client:
+        lock = client.lock("x", lease=30)
+        assert lock.acquire()
+        client._core.backend.pooled(30.0)._latest_deadline = 0.0
+        assert not lock.held
+        with pytest.raises(LockLost, match="not renewed in time") as caught:
+            lock.release()
+        assert isinstance(caught.value.outcome, NotHappened)
+
+
 @pytest.mark.parametrize("service", SERVICES)
 def test_reads_without_rights_are_denied_instead_of_empty(deployments, service):
     scheme, _, rest = deployments.new(service, "prefix-user").url.partition("://")

@@ -238,13 +238,13 @@ class ServiceSession:
             self._report(self.id, event)
 
     def _watch_deadline(self) -> None:
-        if self.state != "open":
-            return
-        deadline = self.deadline
-        if time.monotonic() >= deadline:
+        self._check_deadline()
+        if self.state == "open":
+            self._link.at(self.deadline, weakly(self._watch_deadline))
+
+    def _check_deadline(self) -> None:
+        if self.state == "open" and time.monotonic() >= self.deadline:
             self.lose("the session was not renewed in time, or reached its limit")
-        else:
-            self._link.at(deadline, weakly(self._watch_deadline))
 
     def lose(self, why: str) -> None:
         """End the session for this client. A second call does nothing."""
@@ -319,6 +319,7 @@ class ServiceSession:
 
         This way, many concurrent writers need only a few transactions.
         """
+        self._check_deadline()  # the timer may be late, and `held()` does not wait for it
         batch: dict[Request, Command] = {}
         keys: set[bytes] = set()
         size = 0
