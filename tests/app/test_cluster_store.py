@@ -6,6 +6,7 @@ import uuid
 import pytest
 
 from backends.conftest import deployments
+from backends.servers import CONSUL
 from quorate import aio
 from quorate.app.model.slots import claim_key
 from quorate.app.state.cluster import ClusterStore
@@ -14,7 +15,7 @@ from quorate.testing import StateStoreSuite
 __all__ = ["deployments"]
 
 
-@pytest.fixture(params=["zookeeper-3.8", "etcd-3.6", "consul-1.8"])
+@pytest.fixture(params=["zookeeper-3.8", "etcd-3.6", CONSUL])
 def service_url(request, deployments):
     return f"{deployments.cluster(request.param).url}/{uuid.uuid4().hex}/"
 

@@ -13,7 +13,7 @@ import pytest
 import quorate.app as q
 from app import teller
 from app.rig import PATIENCE, Counter, Gate, rigged, run_with_rig, until
-from backends.servers import Cluster, Unavailable
+from backends.servers import CONSUL, Cluster, Unavailable
 from quorate import CallFailed, ConnectionLost, InvalidArgument, NoQuorum, NotHappened, QuorateError
 from quorate.app.state import view
 
@@ -257,7 +257,7 @@ async def test_many_reminders_are_delivered_although_their_expansion_fails_once(
 @pytest.mark.slow
 def test_call_sets_25_reminders_over_consul():
     try:
-        consul = Cluster("consul-1.8")
+        consul = Cluster(CONSUL)
     except Unavailable as reason:
         pytest.skip(str(reason))
     with consul:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from backends.servers import Cluster
+from backends.servers import CONSUL, Cluster
 from backends.setups import SERVICES, SETTINGS, Deployments
 
 __all__ = ["SETTINGS"]
@@ -39,7 +39,7 @@ def shared_cluster(deployments: Deployments) -> Callable[[str], Cluster]:
 @pytest.fixture(
     params=[
         *itertools.product(SERVICES, ["plain", "proxy", "prefix-user", "foreign-keys"]),
-        ("consul-1.8", "proxy-user"),  # etcd's proxy cannot renew the leases of users; see test_etcd.py
+        (CONSUL, "proxy-user"),  # etcd's proxy cannot renew the leases of users; see test_etcd.py
     ],
     ids="-".join,
 )

@@ -279,6 +279,15 @@ class Etcd(Service):
     def serves(self, front: Member) -> bool:
         return _ask(front, "/health") is not None
 
+    def restore(self, member: Member, database: Path, *flags: str) -> None:
+        """Replace the data of a single member that is stopped. This builds etcdutl, which can take minutes."""
+        _go(member.folder, "go.etcd.io/etcd/etcdutl/v3", f"v{self.version}", "etcdutl")
+        shutil.rmtree(member.folder / "data")
+        peer = f"http://127.0.0.1:{member.ports[1]}"
+        command = [str(member.folder / "etcdutl"), "snapshot", "restore", str(database), "--skip-hash-check", *flags]
+        identity = ["--name=m0", f"--initial-cluster=m0={peer}", f"--initial-advertise-peer-urls={peer}"]
+        _run([*command, *identity, "--data-dir=data"], member.folder)
+
 
 class Consul(Service):
     """``settings`` go into its configuration file, for example ``session_ttl_min`` for short sessions."""
@@ -286,9 +295,15 @@ class Consul(Service):
     scheme = "consul"
     ports_each = 4
 
+    def __init__(self, version: str) -> None:
+        self.version = version
+
     def prepare(self, folder: Path) -> None:
-        _debian(folder, "bullseye", "consul")
-        (folder / "consul").symlink_to("usr/bin/consul")
+        if self.version == "1.8":
+            _debian(folder, "bullseye", "consul")
+            (folder / "consul").symlink_to("usr/bin/consul")
+        else:
+            _go(folder, "github.com/hashicorp/consul", f"v{self.version}", "consul")
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
@@ -307,6 +322,7 @@ class Consul(Service):
                 "serf_wan": wan,
                 "dns": -1,
                 "grpc": -1,
+                **({} if self.version == "1.8" else {"grpc_tls": -1}),
             },
             "retry_join": [f"127.0.0.1:{peer.ports[2]}" for peer in cluster.members if peer is not member],
             "retry_interval": "1s",
@@ -338,8 +354,11 @@ SERVICES: Mapping[str, Service] = {
     "zookeeper-3.9": ZooKeeper("3.9.5"),
     "etcd-3.6": Etcd("3.6.16"),
     "etcd-3.4": Etcd("3.4"),
-    "consul-1.8": Consul(),
+    "consul-1.8": Consul("1.8"),
+    "consul-1.22": Consul("1.22.0"),
 }
+CONSUL = os.environ.get("QUORATE_TEST_CONSUL", "consul-1.8")
+"""The server for tests of Consul. The default is a small download, while a current one takes minutes to build."""
 
 
 def prepare(name: str) -> Path:

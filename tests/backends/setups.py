@@ -16,12 +16,16 @@ from dataclasses import dataclass
 
 import pytest
 
-from backends.servers import Cluster, Member, Unavailable
+from backends.servers import CONSUL, Cluster, Member, Unavailable
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.6", "consul-1.8")
+SERVICES = ("zookeeper-3.8", "etcd-3.6", CONSUL)
 SETUPS = ("plain", "proxy", "prefix-user", "proxy-user", "read-only", "foreign-keys")
-SETTINGS = {"consul-1.8": {"session_ttl_min": "1s"}, "etcd-3.6": {"heartbeat-interval": 50, "election-timeout": 600}}
+SETTINGS = {
+    "consul-1.8": {"session_ttl_min": "1s"},
+    "consul-1.22": {"session_ttl_min": "1s"},
+    "etcd-3.6": {"heartbeat-interval": 50, "election-timeout": 600},
+}
 """Settings of the shared servers. They allow short sessions."""
 TOKEN = "6f1e4a3c-9d0b-4c0e-8f53-0a4f7f3d2b11"
 PATIENCE = 60.0

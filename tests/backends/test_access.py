@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import quorate
-from backends.servers import Cluster, Tls, Unavailable
+from backends.servers import CONSUL, Cluster, Tls, Unavailable
 from quorate.errors import AccessDenied, ConfigError, NoQuorum
 
 TOKEN = "6f1e4a3c-9d0b-4c0e-8f53-0a4f7f3d2b11"
@@ -60,7 +60,7 @@ def etcd() -> Iterator[Cluster]:
 def consul() -> Iterator[Cluster]:
     """A cluster with TLS that requires a token for everything."""
     settings = {"acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}}
-    cluster = start("consul-1.8", tls=True, settings=settings, headers={"X-Consul-Token": TOKEN})
+    cluster = start(CONSUL, tls=True, settings=settings, headers={"X-Consul-Token": TOKEN})
     yield cluster
     cluster.close()
 

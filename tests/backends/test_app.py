@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import quorate.app as q
-from backends.servers import PATIENCE, Cluster, Unavailable
+from backends.servers import CONSUL, PATIENCE, Cluster, Unavailable
 
 app = q.App("defaults")
 
@@ -30,7 +30,7 @@ def test_single_worker_serves_all_keys(service_url: str) -> None:
 
 def test_worker_uses_consuls_shortest_lease() -> None:
     try:
-        cluster = Cluster("consul-1.8", 1)
+        cluster = Cluster(CONSUL, 1)
     except Unavailable as reason:
         pytest.skip(str(reason))
     with cluster:

@@ -15,6 +15,7 @@ import pytest
 
 import quorate
 from backends.endings import end_from_outside
+from backends.servers import CONSUL
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate import op
 from quorate.errors import Compacted, LockLost, NotHappened
@@ -22,7 +23,6 @@ from quorate.store import commands
 from quorate.store.views import PermitKind
 from recipes.waiting import ThreadCall, until
 
-CONSUL = "consul-1.8"
 LEASE = 4.0
 LONG_LEASE = 600.0
 """Longer than any test waits."""

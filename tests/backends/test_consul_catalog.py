@@ -17,7 +17,7 @@ import pytest
 
 import quorate
 import quorate.aio
-from backends.servers import SERVICES, Cluster, Unavailable
+from backends.servers import CONSUL, Cluster, Unavailable
 from cli.running import PATIENCE, Command, until
 from quorate.services import CallCheck
 
@@ -58,7 +58,7 @@ class Consul:
             return b"\0\4" + socket.inet_aton(address) in resolver.recv(4096)
 
 
-@pytest.fixture(scope="module", params=[name for name in SERVICES if name.startswith("consul")])
+@pytest.fixture(scope="module", params=[CONSUL])
 def consul(request: pytest.FixtureRequest) -> Iterator[Consul]:
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": ROOT, "default": ROOT}}
     try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 import quorate
@@ -107,6 +109,32 @@ def test_lease_is_renewed_through_the_proxy(deployments):
         first = session.deadline
         until(lambda: session.deadline > first + 2.5, PATIENCE)
         assert lock.held
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_restore_with_the_flags_of_the_manual_keeps_tokens_growing_and_ends_watches(tmp_path):
+    with cluster_of(ETCD) as cluster, connect(cluster.url) as client:
+        (member,) = cluster.members
+        client.put("config/rate", b"1")
+        member.process.terminate()  # so that the database has all writes
+        member.process.wait()
+        backup = shutil.copy(member.folder / "data/member/snap/db", tmp_path)
+        cluster.start()
+        with client.watch("config/", prefix=True) as watch, client.mapping("config/") as settings:
+            client.put("config/rate", b"2")
+            assert watch.next(PATIENCE).value == b"2"
+            until(lambda: settings.value == {"rate": 2}, PATIENCE)
+            with client.lock("x") as lock:
+                token = lock.token
+            member.kill()
+            cluster.service.restore(member, backup, "--bump-revision=1000000", "--mark-compacted")
+            cluster.start()
+            with pytest.raises(Compacted):
+                watch.next(PATIENCE)
+            until(lambda: settings.value == {"rate": 1}, PATIENCE)
+        with connect(cluster.url) as other, other.lock("x") as lock:
+            assert lock.token > token
 
 
 @pytest.mark.slow

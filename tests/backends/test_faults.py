@@ -13,14 +13,14 @@ import pytest
 
 import quorate
 from backends.endings import end_zookeeper_session
-from backends.servers import Cluster, Unavailable
+from backends.servers import CONSUL, Cluster, Unavailable
 from backends.torture import Servers, run
 from quorate.backends.consul.names import id_of
 from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.6", "consul-1.8")
+SERVICES = ("zookeeper-3.8", "etcd-3.6", CONSUL)
 SETTINGS = {"zookeeper-3.8": {"syncLimit": 15}}
 """ZooKeeper's followers leave a silent leader after 3 s, before the lease of a lock ends."""
 LEASE = 2.0
@@ -213,7 +213,7 @@ def test_consul_session_survives_an_unhealthy_agent() -> None:
     """patroni#522: a session ended after seven seconds of network trouble, because its node was unhealthy."""
     with Network(1) as network:
         try:
-            servers = Servers("consul-1.8", 3, network)
+            servers = Servers(CONSUL, 3, network)
         except Unavailable as trouble:
             pytest.skip(str(trouble))
         with (

@@ -7,6 +7,7 @@ import itertools
 import pytest
 
 import quorate
+from backends.servers import CONSUL
 from backends.setups import PATIENCE, SERVICES, SETUPS, cluster_of, delete_directly
 from quorate.backends.client_session import ServiceSession
 from quorate.client.flow import run
@@ -207,7 +208,7 @@ def test_delete_range_beyond_one_transaction(service_url):
         ("zookeeper-3.8", 3000),  # more than one page
         pytest.param("zookeeper-3.8", 20_000, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
         ("etcd-3.6", 20_000),
-        ("consul-1.8", 20_000),
+        (CONSUL, 20_000),
     ],
 )
 def test_many_keys(deployments, service, count):
@@ -233,7 +234,7 @@ def test_many_keys(deployments, service, count):
     [
         ("zookeeper-3.8", {"minSessionTimeout": 15_000}),
         pytest.param("etcd-3.6", {"election-timeout": 8000}, marks=pytest.mark.slow),
-        ("consul-1.8", {"session_ttl_min": "15s"}),
+        (CONSUL, {"session_ttl_min": "15s"}),
     ],
 )
 def test_plain_calls_work_where_sessions_must_be_long(service, settings):
