@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import subprocess
@@ -26,9 +27,11 @@ Members = dict[int, tuple[str, str]]
 
 
 def free_addresses(count: int = 3) -> dict[str, str]:
-    """Return a free address for each of the nodes a, b, c, …"""
-    with ExitStack() as stack:
-        return {name: f"127.0.0.1:{stack.enter_context(reserve_port()).getsockname()[1]}" for name in NAMES[:count]}
+    """Return a free address for each of the nodes a, b, c, … They stay reserved until this process ends."""
+    ports = {name: reserve_port() for name in NAMES[:count]}
+    for port in ports.values():
+        atexit.register(port.close)
+    return {name: f"127.0.0.1:{port.getsockname()[1]}" for name, port in ports.items()}
 
 
 def url_of(addresses: Mapping[str, str]) -> str:

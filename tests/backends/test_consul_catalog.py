@@ -19,6 +19,7 @@ import quorate
 import quorate.aio
 from backends.servers import CONSUL, Cluster, Unavailable
 from cli.running import PATIENCE, Command, until
+from node.clusters import free_sockets
 from quorate.services import CallCheck
 
 pytestmark = pytest.mark.slow
@@ -65,7 +66,7 @@ def consul(request: pytest.FixtureRequest) -> Iterator[Consul]:
         cluster = Cluster(request.param, settings={"acl": acl, "primary_datacenter": "dc1"})
     except Unavailable as trouble:
         pytest.skip(str(trouble))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with free_sockets(1)[0] as listener:
         dns = listener.getsockname()[1]
     ports = dict(zip(("http", "server", "serf_lan", "serf_wan"), cluster.members[0].ports, strict=True))
     cluster.settings["ports"] = {

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from node.clusters import free_sockets
 from quorate.storage._storage import checksum
 
 KIND_CLIENT, KIND_WELCOME, KIND_ASK, KIND_ANSWER, KIND_NEWS, KIND_REFUSAL = 3, 4, 5, 6, 7, 10
@@ -58,7 +59,7 @@ class FakeNode:
     connections: list[socket.socket] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.listener = socket.create_server(("127.0.0.1", 0))
+        (self.listener,) = free_sockets(1)
         self.port: int = self.listener.getsockname()[1]
         self.address = f"127.0.0.1:{self.port}"
         self._lock = threading.Lock()

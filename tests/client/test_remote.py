@@ -32,7 +32,7 @@ from client.fake import (
     Request,
     cluster_of_fakes,
 )
-from node.clusters import until
+from node.clusters import free_sockets, until
 from quorate.client._client import NativeClient
 from quorate.engine._engine import PendingReply
 from quorate.errors import (
@@ -364,7 +364,7 @@ def test_watch_may_get_no_answer_for_a_long_time(nodes: list[FakeNode], remote: 
 
 
 def test_error_names_each_unreachable_address_with_its_reason() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with free_sockets(1)[0] as listener:
         port = listener.getsockname()[1]
     # libc asks no name server for a name with such a character.
     with NativeClient([f"127.0.0.1:{port}", "no!host.invalid:7400", "unix:/nowhere/q.sock"]) as remote:

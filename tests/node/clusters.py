@@ -21,12 +21,15 @@ T = TypeVar("T")
 
 
 def free_sockets(count: int) -> list[socket.socket]:
-    """Return listening sockets on free ports. They stay open until a node uses them, so no other program can."""
-    listeners = [socket.socket() for _ in range(count)]
+    """Return listening sockets on free ports. A node can take one over, or bind its port after it is closed.
+
+    Each port has a connection in the state TIME_WAIT, so that for a minute the system gives it to no other program.
+    """
+    listeners = [socket.create_server(("127.0.0.1", 0), backlog=128) for _ in range(count)]
     for listener in listeners:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("127.0.0.1", 0))
-        listener.listen(128)
+        with socket.create_connection(listener.getsockname()) as caller:
+            listener.accept()[0].close()  # the side that closes first keeps its port
+            caller.recv(1)
     return listeners
 
 
