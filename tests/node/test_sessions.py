@@ -268,21 +268,21 @@ def test_full_request_queue_still_accepts_releases(tmp_path: Path) -> None:
         node.wait_ready()
         session, goodbye = opened(node, 60_000), opened(node, 60_000)
         node.execute(commands.acquire("lock", session=session, acquisition=1))
-        faults.slow("sync", seconds=0.3)
         put = commands.put("k", "v")
         begin = time.monotonic()
         freed = []
         while not freed:
             assert time.monotonic() < begin + 60.0, "the queue never became full"
+            faults.slow("sync", seconds=0.3 + time.monotonic() - begin)  # until the disk is slower than this loop
             try:
                 for _ in range(5000):
                     node.propose(put, timeout=60.0)
             except Overloaded:
                 freed.append(node.propose(commands.release(session=session, acquisition=1), timeout=60.0))
                 freed.append(node.propose(commands.session_end(goodbye, 1), timeout=60.0))
+        faults.clear()
         for reply in freed:
             assert Result.decode(reply.wait()[1] or b"").status is Status.OK
-        faults.clear()
         assert has_ended(node, goodbye)
 
 
