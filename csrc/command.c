@@ -110,34 +110,59 @@ static int view_compare(view a, view b) {
 
 static int writes(const command_part *part) { return part->operation < OPERATION_GET; }
 
-/* Return whether two writes may touch the same key. A single key is a range of one. */
-static int overlap(const command_part *a, const command_part *b) {
-    int a_range = a->operation == OPERATION_DELETE_RANGE, b_range = b->operation == OPERATION_DELETE_RANGE;
-    if (!a_range && !b_range) return view_compare(a->key, b->key) == 0;
-    if (!a_range) { /* a is a key, b is a range */
-        return view_compare(b->key, a->key) <= 0 && (!b->end.length || view_compare(a->key, b->end) < 0);
+/* The keys that one operation writes: `start` alone, or a range. An empty `end` means up to the last key. */
+typedef struct span {
+    view start, end;
+    int is_range;
+} span;
+
+/* Return whether two writes may touch the same key. `later` does not start before `earlier`. */
+static int overlap(const span *earlier, const span *later) {
+    if (later->is_range && later->end.length && view_compare(later->end, earlier->start) <= 0) return 0;
+    if (!earlier->is_range) return view_compare(earlier->start, later->start) == 0;
+    return !earlier->end.length || view_compare(later->start, earlier->end) < 0;
+}
+
+static int is_empty(const span *keys) {
+    return keys->is_range && keys->end.length && view_compare(keys->end, keys->start) <= 0;
+}
+
+/* Put the index `last` into `order`, whose first `last` items are sorted by the starts of their spans. Comparing long
+ * keys costs far more than moving indexes, so this is a binary insertion. Keys often come in order. */
+static void insert_in_order(const span *spans, uint16_t *order, uint32_t last) {
+    uint32_t low = 0, high = last;
+    for (uint32_t probe = last - 1; low < high; probe = (low + high) / 2) {
+        if (view_compare(spans[order[probe]].start, spans[last].start) <= 0) low = probe + 1;
+        else high = probe;
     }
-    if (!b_range) return overlap(b, a);
-    return (!a->end.length || view_compare(b->key, a->end) < 0) && (!b->end.length || view_compare(a->key, b->end) < 0);
+    memmove(order + low + 1, order + low, (last - low) * sizeof *order);
+    order[low] = (uint16_t)last;
 }
 
 /* Decode one branch of a transaction and check that it writes no key twice. Every operation can then be judged by the
- * state before the transaction, which is applied completely or not at all. Quadratic in at most
- * TRANSACTION_OPERATIONS_MAX operations. */
+ * state before the transaction, which is applied completely or not at all.
+ *
+ * Replicas of all releases must give the same answer, which includes two details. An overlap is reported instead of an
+ * error in a later operation. And an empty range counts as an overlap if it lies strictly inside another range. */
 static void take_branch(reader *input, uint32_t count) {
-    reader outer = *input;
+    span spans[TRANSACTION_OPERATIONS_MAX];
+    uint16_t order[TRANSACTION_OPERATIONS_MAX];
+    uint32_t written = 0;
     for (uint32_t i = 0; i < count && !input->wrong; i++) {
-        command_part one, other;
-        take_part(input, &one);
-        if (input->wrong || !writes(&one)) continue;
-        reader inner = outer;
-        for (uint32_t j = 0; j < i; j++) {
-            take_part(&inner, &other);
-            if (writes(&other) && overlap(&one, &other)) {
-                input->wrong = "a branch of a transaction writes a key twice";
-                return;
-            }
+        command_part part;
+        take_part(input, &part);
+        if (input->wrong || !writes(&part)) continue;
+        spans[written] = (span){part.key, part.end, part.operation == OPERATION_DELETE_RANGE};
+        insert_in_order(spans, order, written++);
+    }
+    const span *earlier = NULL; /* the spans so far are disjoint, so the last one that has keys reaches furthest */
+    for (uint32_t i = 0; i < written; i++) {
+        const span *later = &spans[order[i]];
+        if (earlier && overlap(earlier, later)) {
+            input->wrong = "a branch of a transaction writes a key twice";
+            return;
         }
+        if (!is_empty(later)) earlier = later;
     }
 }
 

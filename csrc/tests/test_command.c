@@ -1,5 +1,6 @@
 /* A truncated command and one with trailing bytes are refused, a newer version is recognized, and the rules of the head
- * are enforced. The operations themselves are tested from Python, together with the store. */
+ * are enforced. The check that a branch writes no key twice is compared with its definition. The operations themselves
+ * are tested from Python, together with the store. */
 #include "../command.h"
 
 #include <stdio.h>
@@ -53,7 +54,82 @@ static size_t session_open(uint8_t *out, uint64_t now_ms) {
     return COMMAND_HEAD + 30;
 }
 
+/* An operation whose keys are at most one byte long, so that they compare as numbers. 0 is the empty key. */
+typedef struct small_part {
+    uint8_t operation, start, end;
+} small_part;
+
+/* The rule of release 0.1, by which every log was written. */
+static int overlap(small_part a, small_part b) {
+    int a_range = a.operation == OPERATION_DELETE_RANGE, b_range = b.operation == OPERATION_DELETE_RANGE;
+    if (a.operation >= OPERATION_GET || b.operation >= OPERATION_GET) return 0;
+    if (!a_range && !b_range) return a.start == b.start;
+    if (!a_range) return b.start <= a.start && (!b.end || a.start < b.end);
+    if (!b_range) return overlap(b, a);
+    return (!a.end || b.start < a.end) && (!b.end || a.start < b.end);
+}
+
+static size_t small_key(uint8_t *out, uint8_t key) {
+    store_le16(out, key != 0);
+    out[2] = key;
+    return key ? 3 : 2;
+}
+
+/* Compare the decoder with a check of all pairs, also if the last operation is cut short. */
+static void check_branch(const small_part *parts, uint32_t count) {
+    uint8_t bytes[COMMAND_HEAD + 7 + 12 * TRANSACTION_OPERATIONS_MAX] = {1, OPERATION_TRANSACTION};
+    size_t length = COMMAND_HEAD + 6;
+    uint32_t first_overlap = count;
+    store_le16(bytes + COMMAND_HEAD + 2, (uint16_t)count);
+    for (uint32_t i = 0; i < count; i++) {
+        int is_range = parts[i].operation == OPERATION_DELETE_RANGE;
+        bytes[length] = parts[i].operation;
+        length += is_range ? 6 : 2;
+        length += small_key(bytes + length, parts[i].start);
+        if (is_range) length += small_key(bytes + length, parts[i].end);
+        for (uint32_t j = 0; j < i && first_overlap == count; j++)
+            if (overlap(parts[i], parts[j])) first_overlap = i;
+    }
+    command decoded;
+    int newer;
+    const char *wrong = command_decode(bytes, length, 1, &decoded, &newer);
+    CHECK(first_overlap < count ? wrong && strstr(wrong, "twice") : !wrong);
+    wrong = command_decode(bytes, length - 1, 1, &decoded, &newer);
+    CHECK(wrong && strstr(wrong, first_overlap < count - 1 ? "twice" : "too early"));
+}
+
+/* Every branch of four operations over four keys, with open, empty and inverted ranges. */
+static void test_short_branches(void) {
+    small_part kinds[30] = {{OPERATION_GET, 2, 0}};
+    uint32_t count = 1;
+    for (uint8_t start = 0; start <= 4; start++) {
+        if (start) kinds[count++] = (small_part){OPERATION_DELETE, start, 0};
+        for (uint8_t end = 0; end <= 4; end++) kinds[count++] = (small_part){OPERATION_DELETE_RANGE, start, end};
+    }
+    CHECK(count == 30);
+    for (uint32_t n = 0; n < 30 * 30 * 30 * 30; n++)
+        check_branch((small_part[]){kinds[n % 30], kinds[n / 30 % 30], kinds[n / 900 % 30], kinds[n / 27000]}, 4);
+}
+
+/* The longest branch, with all 255 keys in many orders, and one more operation at each place. */
+static void test_longest_branches(void) {
+    small_part parts[TRANSACTION_OPERATIONS_MAX];
+    for (uint32_t place = 0; place < 256; place++) {
+        for (uint32_t i = 0; i < 256; i++) { /* an odd factor permutes the bytes, and puts 0 at `place` */
+            uint8_t key = (uint8_t)((i - place) * (2 * place + 1));
+            parts[i] = (small_part){OPERATION_DELETE, key, 0};
+        }
+        parts[place] = (small_part){OPERATION_DELETE_RANGE, 9, 9};
+        check_branch(parts, 256);
+        parts[place] = (small_part){OPERATION_DELETE, (uint8_t)(place | 1), 0};
+        check_branch(parts, 256);
+    }
+}
+
 int main(void) {
+    test_short_branches();
+    test_longest_branches();
+
     uint8_t bytes[128];
     command decoded;
     int newer;
