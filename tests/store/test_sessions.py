@@ -27,17 +27,19 @@ def test_session_is_opened_once_per_nonce(log: Driver) -> None:
     assert (view.ttl_ms, view.opened_ms, view.label, view.nonce) == (10_000, 17, b"worker-1", b"n" * 16)
 
 
-def test_nonces_with_equal_hashes_are_distinguished(log: Driver) -> None:
+def test_most_sessions_with_similar_nonces_are_opened_and_ended(log: Driver) -> None:
+    """These nonces collided in a hash table, where ending the oldest session took a time quadratic in their number."""
     multiplier, mask = 0x9E3779B97F4A7C15, (1 << 64) - 1
     nonces = [
-        ((5 ^ (high * multiplier & mask)).to_bytes(8, "little") + high.to_bytes(8, "little")) for high in range(4)
+        (5 ^ (high * multiplier & mask)).to_bytes(8, "little") + high.to_bytes(8, "little") for high in range(20_000)
     ]
     sessions = [log.ok(c.session_open(nonce, 10_000)).number for nonce in nonces]
-    assert len(set(sessions)) == 4
-    log.ok(c.session_end(sessions[1], SessionEnd.GOODBYE))
-    for place in (0, 2, 3):
-        again = log.ok(c.session_open(nonces[place], 10_000))
-        assert (again.number, again.replayed) == (sessions[place], True)
+    assert len(set(sessions)) == len(nonces)
+    for session in sessions[::2]:
+        log.ok(c.session_end(session, SessionEnd.GOODBYE))
+    for place, nonce in enumerate(nonces):
+        again = log.ok(c.session_open(nonce, 10_000))
+        assert again.replayed == (again.number == sessions[place]) == bool(place % 2)
 
 
 def test_time_to_live_and_number_of_sessions_are_limited(log: Driver) -> None:

@@ -7,6 +7,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_GET_SIZE
 from cython.operator cimport dereference
 from libc.stdint cimport int32_t, int64_t, uint16_t, uint32_t, uint64_t, uint8_t
+from libcpp.map cimport map as cpp_map
 from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue
 from libcpp.set cimport set as cpp_set
@@ -15,6 +16,8 @@ from libcpp.unordered_map cimport unordered_map
 from libcpp.vector cimport vector
 from quorate._csrc cimport *
 from quorate.store._csrc cimport *
+
+ctypedef pair[uint64_t, uint64_t] NonceKey  # the two halves of the nonce of a session
 
 # Names from Python: str as UTF-8, or bytes, without a copy.
 
@@ -189,7 +192,7 @@ cdef struct StoreState:
     uint64_t limits[23]
     sink membership         # configuration of the Raft core, as bytes
     unordered_map[uint64_t, Session*] *sessions
-    unordered_map[uint64_t, uint64_t] *nonces  # hash of the nonce -> session; equal hashes use the next slots
+    cpp_map[NonceKey, uint64_t] *nonces  # nonce -> session; a tree, because clients could choose nonces with equal hashes
     vector[Client*] *clients  # by number; NULL where a number is free
     unordered_map[string, uint16_t] *client_names
     uint32_t first_free     # all client numbers below are in use

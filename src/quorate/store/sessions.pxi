@@ -100,48 +100,25 @@ cdef int session_retain(StoreState *store, const command *cmd, const uint8_t *re
 # ---- opening and ending ---------------------------------------------------------------------------------------------
 
 
-cdef inline uint64_t nonce_hash(const uint8_t *nonce) noexcept nogil:
-    return load_le64(nonce) ^ (load_le64(nonce + 8) * <uint64_t> 0x9E3779B97F4A7C15)
+cdef inline NonceKey nonce_key(const uint8_t *nonce) noexcept nogil:
+    cdef NonceKey key
+    key.first = load_le64(nonce)
+    key.second = load_le64(nonce + 8)
+    return key
 
 
-cdef Session *session_of_nonce(StoreState *store, const uint8_t *nonce, uint64_t *slot) noexcept nogil:
-    """Return the session that this nonce opened, or NULL. Nonces with the same hash are in the next slots, without gaps."""
-    cdef Session *session
-    slot[0] = nonce_hash(nonce)
-    while True:
-        position = store.nonces.find(slot[0])
-        if position == store.nonces.end():
-            return NULL
-        session = session_of(store, dereference(position).second)
-        if memcmp(session.nonce, nonce, NONCE_BYTES) == 0:
-            return session
-        slot[0] += 1
-
-
-cdef int forget_nonce(StoreState *store, Session *session) except -1 nogil:
-    cdef uint64_t slot
-    cdef uint64_t next
-    cdef uint64_t other
-    session_of_nonce(store, session.nonce, &slot)
-    store.nonces.erase(slot)
-    next = slot + 1
-    while True:  # move the following nonces, so that no gap hides them
-        position = store.nonces.find(next)
-        if position == store.nonces.end():
-            return 0
-        other = dereference(position).second
-        store.nonces.erase(next)
-        session_of_nonce(store, session_of(store, other).nonce, &slot)
-        store.nonces[0][slot] = other
-        next += 1
+cdef Session *session_of_nonce(StoreState *store, const uint8_t *nonce) noexcept nogil:
+    """Return the session that this nonce opened, or NULL."""
+    position = store.nonces.find(nonce_key(nonce))
+    if position == store.nonces.end():
+        return NULL
+    return session_of(store, dereference(position).second)
 
 
 cdef int add_session(StoreState *store, Session *session) except -1 nogil:
-    cdef uint64_t slot
     cdef SessionChange change
-    session_of_nonce(store, session.nonce, &slot)
     store.sessions[0][session.id] = session
-    store.nonces[0][slot] = session.id
+    store.nonces[0][nonce_key(session.nonce)] = session.id
     change.id = session.id
     change.ttl_ms = session.ttl_ms
     store.changes.push_back(change)
@@ -149,8 +126,7 @@ cdef int add_session(StoreState *store, Session *session) except -1 nogil:
 
 
 cdef int apply_session_open(StoreState *store, const command *cmd, Outcome *out) except -1 nogil:
-    cdef uint64_t slot
-    cdef Session *session = session_of_nonce(store, cmd.nonce.bytes, &slot)
+    cdef Session *session = session_of_nonce(store, cmd.nonce.bytes)
     if session != NULL:
         out.flags |= REPLAYED
         out.number = session.id
@@ -202,7 +178,7 @@ cdef int apply_session_end(StoreState *store, const command *cmd, Outcome *out) 
     client_leave(store, session)
     store_be64(key, session.id)
     row_remove(store, SESSIONS, key, 8)
-    forget_nonce(store, session)
+    store.nonces.erase(nonce_key(session.nonce))
     store.sessions.erase(session.id)
     change.id = session.id
     change.ttl_ms = 0
@@ -244,7 +220,6 @@ cdef int sessions_flush(StoreState *store) except -1 nogil:
 cdef int session_restore(StoreState *store, const item *row) except -1 nogil:
     """Restore a session from its row. Return 0 if the row is not valid."""
     cdef const uint8_t *at = item_value(row)
-    cdef uint64_t slot
     cdef Session *session
     cdef Client *client
     if row.key_length != 8 or row.value_length < SESSION_ROW_FIXED or row.value_length != <uint32_t> SESSION_ROW_FIXED + at[44]:
@@ -252,7 +227,7 @@ cdef int session_restore(StoreState *store, const item *row) except -1 nogil:
     client = client_of_number(store, row.client)
     if row.client and (client == NULL or client != client_of_label(store, at + SESSION_ROW_FIXED, at[44])):
         return 0
-    if load_le32(at) == 0 or load_le64(at + 20) > load_le64(at + 12) or session_of_nonce(store, at + 28, &slot) != NULL:
+    if load_le32(at) == 0 or load_le64(at + 20) > load_le64(at + 12) or session_of_nonce(store, at + 28) != NULL:
         return 0
     session = <Session *> calloc(1, sizeof(Session))
     if session == NULL:

@@ -70,7 +70,7 @@ cdef StoreState *store_new(uint8_t known_version) except NULL nogil:
         free(store)
         no_memory()
     store.sessions = new unordered_map[uint64_t, Session*]()
-    store.nonces = new unordered_map[uint64_t, uint64_t]()
+    store.nonces = new cpp_map[NonceKey, uint64_t]()
     store.clients = new vector[Client*]()
     store.client_names = new unordered_map[string, uint16_t]()
     store.first_free = 1
