@@ -8,6 +8,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
@@ -27,12 +28,16 @@ static inline int descriptor_above_standard(int descriptor) {
     return duplicate;
 }
 
+/* Return how many descriptors the process may have open, at most INT_MAX. */
+static inline unsigned descriptor_limit(void) {
+    struct rlimit limit;
+    return getrlimit(RLIMIT_NOFILE, &limit) || limit.rlim_cur > INT_MAX ? INT_MAX : (unsigned)limit.rlim_cur;
+}
+
 /* Return whether the process has fewer than `spare` free descriptors left. `descriptor` was opened just now: the system
  * assigns the lowest free number, so only those above it are left. */
 static inline int descriptor_is_among_last(int descriptor, unsigned spare) {
-    struct rlimit limit;
-    if (getrlimit(RLIMIT_NOFILE, &limit) || limit.rlim_cur == RLIM_INFINITY) return 0;
-    return (rlim_t)descriptor + spare >= limit.rlim_cur;
+    return (unsigned)descriptor + spare >= descriptor_limit();
 }
 
 #ifdef __cplusplus

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import quorate
 
 PROGRAM = """
@@ -39,12 +41,42 @@ del files
 node.stop()
 """
 
+CROWDED = """
+import contextlib, resource, sys, time
+import quorate
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200))
+with quorate.Node("a", listen="127.0.0.1:0", durability="memory") as node:
+    node.wait_ready()
+    files = [open("/dev/null") for _ in range(int(sys.argv[1]))]
+    print(node.address, flush=True)
+    most = 0
+    while (connections := node.status()["connections"])["accepted"] < 300:
+        most = max(most, connections["strangers"])
+        time.sleep(0.001)
+    print(max(most, connections["strangers"]), flush=True)
+    files += [open("/dev/null") for _ in range(16)]
+"""
+
 
 def test_node_keeps_running_without_free_descriptors(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "data"], timeout=120, check=True)
     with quorate.Node("a", data_dir=tmp_path / "data") as node, node.client() as client:
         client.wait_ready(30)
         assert [client.get(f"k{number}").value == b"x" * 900_000 for number in range(5)] == [True] * 5
+
+
+@pytest.mark.parametrize("open_files", [0, 140])
+def test_idle_strangers_leave_descriptors_for_the_log(open_files: int) -> None:
+    command = [sys.executable, "-c", CROWDED, str(open_files)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node, contextlib.ExitStack() as stack:
+        assert node.stdout is not None
+        stack.callback(node.kill)
+        host, _, port = node.stdout.readline().rpartition(":")
+        for _ in range(300):
+            stack.enter_context(socket.create_connection((host, int(port)), 60))
+        assert int(node.stdout.readline()) <= 200 // 4
+        assert node.wait(60) == 0
 
 
 def test_client_connections_leave_descriptors_for_the_log(tmp_path: Path) -> None:

@@ -89,6 +89,7 @@ cdef extern from "process.h" nogil:
     int process_watch(uint32_t number, uint64_t birth)
 
 cdef extern from "descriptor.h" nogil:
+    unsigned int descriptor_limit()
     int descriptor_is_among_last(int descriptor, unsigned int spare)
 
 cdef extern from "utf8.h" nogil:

@@ -10,7 +10,8 @@ told. Nothing here depends on what messages mean.
 """
 
 cdef enum:
-    INCOMING_MAX = 256  # connections that are not identified yet
+    INCOMING_MAX = 256  # connections that are not identified yet; at most a quarter of the descriptors
+    INCOMING_RESERVED = 8  # the same once they would take the descriptors that clients have to leave
     # Results of send_message() and send_frame().
     PEERS_UNCONNECTED = 0
     PEERS_QUEUED = 1
@@ -103,6 +104,7 @@ cdef int evict_unidentified(Peers *peers, uint64_t now) except -1 nogil:
 cdef int accept_connections(Peers *peers, int listener, uint64_t now) except -1 nogil:
     """Accept up to 64 connections."""
     cdef int i, fd
+    cdef uint32_t most, j
     for i in range(64):
         fd = net_accept(listener)
         if fd == -EAGAIN:
@@ -116,13 +118,18 @@ cdef int accept_connections(Peers *peers, int listener, uint64_t now) except -1 
                 peers.listen_again_at = now + LISTEN_PAUSE_US
                 return 0
             continue
-        if peers.unidentified >= INCOMING_MAX:
+        most = min(<uint32_t>INCOMING_MAX, descriptor_limit() // 4)
+        if descriptor_is_among_last(fd, DESCRIPTORS_RESERVED):
+            most = INCOMING_RESERVED
+        for j in range(most, peers.unidentified + 1):
             evict_unidentified(peers, now)
         if add_connection(peers, fd, GREETING, True, now + HELLO_TIMEOUT_US) < 0:
             peers.counters[COUNT_FLOOD] += 1
             continue
         peers.unidentified += 1
         peers.counters[COUNT_ACCEPTED] += 1
+        if most < INCOMING_MAX and peers.unidentified >= most:
+            return 0  # with so few places, the rest of a crowd would replace this one before its hello is read
     return 0
 
 
