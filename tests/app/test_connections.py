@@ -42,7 +42,7 @@ async def stop_during_handshake(first: str, steps: int) -> bool:
 @pytest.mark.parametrize("first", ["caller", "worker"])
 def test_stop_at_each_step_of_a_handshake_closes_both_ends(first, monkeypatch):
     monkeypatch.setattr("quorate.app.transport.server.GOODBYE_SECONDS", 0.1)
-    monkeypatch.setattr("quorate.app.transport.server.GREETING_SECONDS", 3600.0)  # which would hide a leak
+    monkeypatch.setattr("quorate.app.transport.listener.GREETING_SECONDS", 3600.0)  # which would hide a leak
     for steps in itertools.count():
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")

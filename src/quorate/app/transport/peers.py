@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias, final
 
+from quorate.app.transport.budget import Budget
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.waiting import wait_for
@@ -192,6 +193,8 @@ class Peer:
     def _end_all(self, error: type[QuorateError], text: str) -> None:
         calls, self._calls = self._calls, {}
         streams, self._streams = self._streams, {}
+        self._earliest = math.inf
+        self._deadlines.remove(self)  # a distant deadline would keep this peer and its connection
         for future, _ in calls.values():
             if not future.done():
                 future.set_result(error(text))
@@ -213,6 +216,7 @@ class Peers:
         self._id = os.urandom(16)
         self._numbers = itertools.count(1)
         self._deadlines = deadlines
+        self._budget = Budget()
         self.here: Peer | None = None
         self.by_worker: Final[dict[str, Peer]] = {}
         """The connected peers by the names of their workers."""
@@ -310,7 +314,7 @@ class Peers:
             await loop.create_connection(lambda: connection, host.strip("[]"), int(port), ssl=tls)
             return await challenged
 
-        connection = Connection(greeted, peer.received, closed, opened)
+        connection = Connection(greeted, peer.received, closed, opened, self._budget)
         try:
             challenge = await wait_for(greeting(), CONNECT_SECONDS)
         except BaseException as error:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
+import ssl
 from collections.abc import Callable
-from typing import Any, Final, Protocol, final
+from typing import Final, Protocol, final
 
+from quorate.app.transport.budget import Budget
 from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.listener import Listener, Visitor
 from quorate.app.transport.wire import (
     CLOSE_SECONDS,
-    GREETING_SECONDS,
     VERSION,
     Challenge,
     Connection,
@@ -53,7 +55,10 @@ class Server:
         self._secret = secret
         self._encryption = encryption
         self._new_receiver = accept
-        self._server: asyncio.Server | None = None
+        self._budget = Budget()
+        self._listener = Listener(self._accept, self._budget.log_refusal)
+        self._opening: dict[asyncio.Task[None], tuple[Visitor, Connection]] = {}
+        """Sockets that are getting their transports, which includes the TLS handshake."""
         self._connections: dict[Connection, Receiver] = {}
         self._latest: dict[bytes, tuple[int, Connection]] = {}
         """The open connection of each caller, with its number."""
@@ -64,29 +69,55 @@ class Server:
         """Listen, and return the address with the actual port. Raises ConfigError if the address cannot be used."""
         host, _, port = address.rpartition(":")
         try:
-            if not 0 <= int(port) < 65_536:  # uvloop would use the port modulo 65536
+            if not 0 <= int(port) < 65_536:  # the resolver would use the port modulo 65536
                 raise ValueError("a port is a number from 0 to 65535")
-            tls: dict[str, Any] = {}
-            if self._encryption is not None:
-                tls = {"ssl": self._encryption.accepting, "ssl_handshake_timeout": GREETING_SECONDS}
-            self._server = await asyncio.get_running_loop().create_server(
-                self._accept, host.strip("[]"), int(port), **tls
-            )
+            return f"{host}:{await self._listener.start(host.strip('[]'), int(port))}"
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"cannot listen at {address!r}: {error}; give listen='host:port' of this machine"
             ) from None
-        return f"{host}:{self._server.sockets[0].getsockname()[1]}"
 
-    def _accept(self) -> Connection:
+    def _accept(self, visitor: Visitor) -> None:
+        has_transport = False
+
+        def new_protocol() -> Connection:
+            nonlocal has_transport
+            has_transport = True
+            return connection
+
+        def ended(task: asyncio.Task[None]) -> None:
+            del self._opening[task]
+            if connection not in self._connections:
+                self._listener.release(visitor)
+            if not has_transport:  # otherwise the transport closes it
+                visitor.socket.close()
+
+        connection = self._new_connection(visitor)
+        task = asyncio.get_running_loop().create_task(self._open(visitor, new_protocol))
+        self._opening[task] = (visitor, connection)
+        task.add_done_callback(ended)
+
+    async def _open(self, visitor: Visitor, new_protocol: Callable[[], Connection]) -> None:
+        tls = None if self._encryption is None else self._encryption.accepting
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(new_protocol, visitor.socket, ssl=tls)
+        except OSError as error:
+            if isinstance(error, ssl.SSLError):  # otherwise it has only hung up, as a port probe does
+                self._budget.log_refusal(visitor.peer, f"the TLS handshake failed: {error}")
+            error.__traceback__ = None  # a reference cycle would keep the large buffers of TLS
+
+    def _new_connection(self, visitor: Visitor) -> Connection:
         nonce: Final = os.urandom(16)
         caller = b""
 
         def greeted(connection: Connection, greeting: Greeting) -> None:
             nonlocal caller
-            if isinstance(greeting, Hello) and hmac.compare_digest(
+            if not visitor.is_stranger:
+                connection.close()  # the listener has hung up
+            elif isinstance(greeting, Hello) and hmac.compare_digest(
                 greeting.proof, compute_proof(self._secret, nonce, self._app)
             ):
+                self._listener.admit(visitor)
                 connection.trusted = True
                 connection.peer = f"{greeting.name} ({connection.peer})"
                 if caller := greeting.caller:
@@ -106,9 +137,9 @@ class Server:
                 connection.close()  # the caller has not sent anything yet
                 return
             connection.greet(Challenge(VERSION, nonce))
-            asyncio.get_running_loop().call_later(GREETING_SECONDS, expired)
 
         def closed(connection: Connection) -> None:
+            self._listener.release(visitor)
             self._connections.pop(connection, None)
             if caller in self._latest and self._latest[caller][1] is connection:
                 del self._latest[caller]
@@ -116,11 +147,7 @@ class Server:
                 self._disconnected.set_result(None)
             receiver.close()
 
-        def expired() -> None:
-            if connection.open and not connection.trusted:
-                connection.abort("it did not greet in time")
-
-        connection = Connection(greeted, received, closed, opened)
+        connection = Connection(greeted, received, closed, opened, self._budget)
         receiver = self._new_receiver(connection)
         return connection
 
@@ -150,8 +177,12 @@ class Server:
             if connection.open and connection.trusted:
                 receiver.leave()
                 connection.send_last(End(0))
-        if self._server is not None:
-            await stop_listening(self._server)
+        self._listener.close()
+        for visitor, connection in self._opening.values():
+            if connection not in self._connections:
+                visitor.hang_up()
+        if self._opening:
+            await asyncio.wait(self._opening, timeout=CLOSE_SECONDS)
         await self._wait_until_disconnected(GOODBYE_SECONDS)
         for connection in list(self._connections):
             connection.close()

@@ -4,7 +4,8 @@ A frame is a header of four bytes, little-endian, and a body. The first frame in
 that, the header is the length of the body, and the body is a list of messages in MessagePack that were sent during one
 pass of the event loop. So many messages share one write, one read and one call of the decoder. A message of more than
 ``PART_BYTES`` is sent in parts, so that it does not delay the others. The header of a part has its highest bit set, and
-its body begins with the number of the message. All sizes are checked before anything is stored.
+its body begins with the number of the message. All sizes are checked before anything is stored, and a peer that has not
+greeted may send nothing else. budget.py bounds the memory of all connections together.
 
 This module does not interpret the messages.
 """
@@ -23,6 +24,7 @@ import msgspec
 
 from quorate.app.model.context import IdempotencyKey
 from quorate.app.model.slots import Slot
+from quorate.app.transport.budget import Budget
 from quorate.errors import LimitExceeded, Overloaded
 from quorate.limits import VALUE_BYTES_MAX
 
@@ -55,7 +57,6 @@ MESSAGE_BYTES_MAX: Final = VALUE_BYTES_MAX + 65_536
 """Longest message: the largest value and its envelope."""
 GREETING_BYTES_MAX: Final = 4096
 """Longest message from a peer that is not authenticated yet."""
-GREETING_SECONDS: Final = 5.0
 CLOSE_SECONDS: Final = 1.0
 """How long a peer may take to confirm the end of an encrypted connection."""
 PART_BYTES: Final = 65_536
@@ -67,12 +68,17 @@ FRAME_MESSAGES_MAX: Final = 64
 peer works on one while this process makes the next."""
 SEND_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
 """If more bytes wait for a slow peer, calls to it are refused, and calls from it wait."""
-READ_BYTES: Final = 65_536
-"""Highest number of bytes in one read."""
 CREDITS: Final = 16
 """How many values of a stream are sent before its caller has requested more."""
+BATCH_MESSAGES_MAX: Final = 16
+"""Highest number of long messages whose parts are sent in turns."""
+BATCH_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
+"""After long messages of this size have begun, all of them are finished before the next one begins. So the peer has
+no incomplete message now and then, and can turn to other connections. Quorate 0.2 sends without such pauses."""
 PARTED_MAX: Final = 64
-"""Highest number of incomplete long messages from one peer."""
+"""Highest number of incomplete long messages from one peer. Quorate 0.1 uses all of them."""
+PARTED_BYTES_MAX: Final = (BATCH_MESSAGES_MAX + 1) * MESSAGE_BYTES_MAX
+"""Their size together: what Quorate 0.2 sends in turns, and a cast."""
 
 _PART: Final = 1 << 31
 _LAST: Final = 1 << 30
@@ -219,7 +225,8 @@ class Connection(asyncio.BufferedProtocol):
     """A connection between two processes, opened by either side.
 
     ``greeted`` is called with the peer's greeting, and ``received`` with its messages once ``trusted`` is set.
-    ``closed`` is called once at the end of every connection for which ``opened`` was called.
+    ``closed`` is called once at the end of every connection for which ``opened`` was called. Connections with the same
+    ``budget`` share its memory.
     """
 
     def __init__(
@@ -228,6 +235,7 @@ class Connection(asyncio.BufferedProtocol):
         received: Callable[[list[Message]], None],
         closed: Callable[[Connection], None],
         opened: Callable[[Connection], None] | None = None,
+        budget: Budget | None = None,
     ) -> None:
         self.trusted = False
         self.peer = ""
@@ -244,7 +252,11 @@ class Connection(asyncio.BufferedProtocol):
         self._opened = opened
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
-        self._buffer = memoryview(bytearray(READ_BYTES))
+        self._budget = budget or Budget()
+        self._buffer = self._budget.buffer
+        self._is_reading = True
+        self._is_waiting = False
+        """Whether the budget has no room for further parts."""
         self._rest = b""
         """The received part of an incomplete frame."""
         self._parts: dict[int, bytearray] = {}
@@ -254,7 +266,14 @@ class Connection(asyncio.BufferedProtocol):
         """Size of these messages."""
         self._frame_messages = FIRST_FRAME_MESSAGES
         self._long: deque[tuple[int, memoryview]] = deque()
+        """Long messages that have not begun, with their numbers."""
+        self._batch: deque[tuple[int, memoryview]] = deque()
+        """The rest of each long message that has begun."""
+        self._batch_bytes = 0
+        """Size of all long messages that have begun since the batch was last empty."""
         self._long_bytes = 0
+        self._unsent_bytes = 0
+        """The bytes that the budget counts as waiting to be sent."""
         self._long_number = 0
         self._last: Message | None = None
         self._flushing = False
@@ -274,6 +293,12 @@ class Connection(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.close()  # Python 3.10 warns about a TLS transport that only the peer has closed
         self._long.clear()
+        self._batch.clear()
+        self._parts.clear()
+        self._rest = b""
+        self._budget.unsent_bytes -= self._unsent_bytes
+        self._unsent_bytes = 0
+        self._budget.release(self)
         self._closed(self)
 
     def close(self) -> None:
@@ -285,7 +310,10 @@ class Connection(asyncio.BufferedProtocol):
 
     def abort(self, why: str) -> None:
         """Close the connection immediately because the peer violates the protocol or is gone."""
-        _log.warning("closed the connection with %s: %s", self.peer, why)
+        if self.trusted:
+            _log.warning("closed the connection with %s: %s", self.peer, why)
+        else:
+            self._budget.log_refusal(self.peer, why)
         self.open = False
         if self._transport is not None:
             self._transport.abort()
@@ -305,7 +333,7 @@ class Connection(asyncio.BufferedProtocol):
         answer is never refused for that reason, because its call has happened.
         """
         if self.is_congested and isinstance(message, (Call, Publish)):
-            raise Overloaded(f"{self.peer} does not keep up: over {SEND_BYTES_MAX} bytes wait for it; try again later")
+            raise Overloaded(f"{self.peer} does not keep up: {self._unsent_bytes} bytes wait for it; try again later")
         data = _encoder.encode(message)
         if len(data) > PART_BYTES:
             self._send_long(b"\x91" + data, in_order=not message.id)  # a list with one item
@@ -326,20 +354,39 @@ class Connection(asyncio.BufferedProtocol):
 
     def send_last(self, message: Message) -> None:
         """Send a message after all others, long ones included."""
-        if self._long:
+        if self._long or self._batch:
             self._last = message
         else:
             self.send(message)
 
     def set_reading(self, is_reading: bool) -> None:
         """Pause or resume reading."""
-        if self._transport is not None and self.open:
-            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+        self._update_reading(is_reading, self._is_waiting)
+
+    def set_waiting(self, is_waiting: bool) -> None:
+        """Pause or resume reading for the budget, independently of :meth:`set_reading`."""
+        self._update_reading(self._is_reading, is_waiting)
+
+    def _update_reading(self, is_reading: bool, is_waiting: bool) -> None:
+        did_read, reads = self._is_reading and not self._is_waiting, is_reading and not is_waiting
+        self._is_reading, self._is_waiting = is_reading, is_waiting
+        if self._transport is not None and self.open and reads != did_read:
+            (self._transport.resume_reading if reads else self._transport.pause_reading)()
+
+    def keep_alive(self) -> None:
+        """Keep both sides from giving up on a connection whose pings and answers are not read."""
+        self.has_heard = True
+        if not self._paused:
+            self._write()  # a frame without messages is a sign of life too
 
     def _check_room(self) -> None:
         if self._transport is not None and self.open:
             was_congested = self.is_congested
-            self.is_congested = self._long_bytes + self._transport.get_write_buffer_size() > SEND_BYTES_MAX
+            # The buffer counts only during a pause, because nothing else reports that it has drained.
+            unsent = self._long_bytes + (self._transport.get_write_buffer_size() if self._paused else 0)
+            self._budget.unsent_bytes += unsent - self._unsent_bytes
+            self._unsent_bytes = unsent
+            self.is_congested = unsent > SEND_BYTES_MAX or not self._budget.allows_unsent(unsent)
             if was_congested and not self.is_congested:
                 self._loop.call_soon(self.on_room)
 
@@ -373,24 +420,30 @@ class Connection(asyncio.BufferedProtocol):
         self._flushing, self._frame_messages = False, FIRST_FRAME_MESSAGES
         if self._messages:
             self._write()
-        if self._long:
+        if self._long_bytes:
             self._write_parts()
-        if self.is_congested:
+        if self._unsent_bytes:
             self._check_room()
 
     def _write_parts(self) -> None:
-        """Write one part of each of the first long messages. The peer accepts only so many incomplete ones."""
-        turn = [self._long.popleft() for _ in range(min(len(self._long), PARTED_MAX // 4))]
-        begun = []
-        while turn and not self._paused and self.open:
-            number, rest = turn.pop(0)
-            rest = self._write_part(number, rest)
-            if rest:
-                begun.append((number, rest))
-        self._long.extendleft(reversed(turn + begun))
-        if not self._long and self._last is not None:
-            self.send(self._last)
-        if self._long and self.open and not self._paused and not self._flushing:
+        """Write one part of each long message of the batch."""
+        waiting, batch = self._long, self._batch
+        if not batch:
+            self._batch_bytes = 0
+        while waiting and len(batch) < BATCH_MESSAGES_MAX and self._batch_bytes + len(waiting[0][1]) <= BATCH_BYTES_MAX:
+            self._batch_bytes += len(waiting[0][1])
+            batch.append(waiting.popleft())
+        for _ in range(len(batch)):
+            if self._paused or not self.open:
+                break
+            number, rest = batch.popleft()
+            if rest := self._write_part(number, rest):
+                batch.append((number, rest))
+        if not waiting and not batch:
+            if self._last is not None:
+                last, self._last = self._last, None
+                self.send(last)
+        elif self.open and not self._paused and not self._flushing:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
@@ -419,6 +472,8 @@ class Connection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
         self._paused = False
+        if not self._is_reading:  # its parts wait until it has read its answers, and it does read them
+            self._budget.note_progress(self)
         self._flush()
 
     # Receiving
@@ -426,19 +481,21 @@ class Connection(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         """See :class:`asyncio.BufferedProtocol`.
 
-        A connection without a buffer of its own may need three system calls per read to allocate memory.
+        Without a buffer, each read may need three system calls to allocate memory.
         """
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
+        if not self.open:
+            return  # TLS may deliver what it had decrypted before the end
         self.has_heard = True
         data = self._rest + self._buffer[:nbytes]
         at, end = 0, len(data)
         while end - at >= 4:
             (head,) = _FRAME_HEADER.unpack_from(data, at)
             size = head & ~(_PART | _LAST)
-            if size > (FRAME_BYTES_MAX if self.trusted else GREETING_BYTES_MAX):
+            if size > FRAME_BYTES_MAX if self.trusted else head > GREETING_BYTES_MAX:  # a greeting has no flags
                 self.abort("it does not speak the protocol of quorate.app")
                 return
             if end - at - 4 < size:
@@ -456,7 +513,7 @@ class Connection(asyncio.BufferedProtocol):
                     messages = _decoder.decode(body)
                 else:
                     greeting = _greeting_decoder.decode(body)
-            except msgspec.DecodeError as error:
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 self.abort(f"it sent a message that cannot be read: {error}")
                 return
             if self.trusted:
@@ -477,13 +534,15 @@ class Connection(asyncio.BufferedProtocol):
             return b""
         number = int.from_bytes(body[:4], "little")
         kept = self._parts.setdefault(number, bytearray())
-        kept += memoryview(body)[4:]
-        if len(kept) > MESSAGE_BYTES_MAX or len(self._parts) > PARTED_MAX:
+        size = len(body) - 4
+        held = sum(map(len, self._parts.values())) + size
+        if len(kept) + size > MESSAGE_BYTES_MAX or held > PARTED_BYTES_MAX or len(self._parts) > PARTED_MAX:
             self.abort("it sends more in parts than is allowed")
             return b""
-        if not head & _LAST:
-            return b""
-        return bytes(self._parts.pop(number))
+        kept += memoryview(body)[4:]
+        message = bytes(self._parts.pop(number)) if head & _LAST else b""
+        self._budget.hold(self, held - len(message), size)
+        return message
 
     def __repr__(self) -> str:
         return f"<Connection with {self.peer}, {'open' if self.open else 'closed'}>"
