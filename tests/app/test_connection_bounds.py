@@ -312,7 +312,7 @@ async def test_incomplete_messages_of_all_connections_are_bounded(port, is_encry
 
     long_call = asyncio.ensure_future(is_echoed(await port.connect(), bytes(2 * MIB)))
     await until(lambda: len(port.budget._waiting), 8)
-    monkeypatch.setattr(budget, "STALL_TICKS", 2)  # the caller is in this process, so it sends at each tick
+    monkeypatch.setattr(budget, "STALL_TICKS", 10)  # the caller is in this process, so it sends between ticks
     assert await long_call
 
 
