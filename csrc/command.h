@@ -154,6 +154,17 @@ static inline int command_frees(const uint8_t *bytes, size_t length) {
     }
 }
 
+/* Return how many comparisons and operations an encoded transaction claims to have, and 0 for any other bytes. */
+static inline uint32_t command_parts(const uint8_t *bytes, size_t length) {
+    size_t at = COMMAND_HEAD;
+    if (length < at + 6 || bytes[1] != OPERATION_TRANSACTION) return 0;
+    if (load_le16(bytes + 2) & COMMAND_FENCED) {
+        if (length < at + 10) return 0;
+        at += 10 + (size_t)load_le16(bytes + at + 8);
+    }
+    return length < at + 6 ? 0 : (uint32_t)load_le16(bytes + at) + load_le16(bytes + at + 2) + load_le16(bytes + at + 4);
+}
+
 /* Fill in session, number and window of an encoded command, and mark it as numbered. */
 static inline void command_number(uint8_t *bytes, uint64_t session, uint64_t number, uint32_t window) {
     store_le16(bytes + 2, (uint16_t)(load_le16(bytes + 2) | COMMAND_NUMBERED));

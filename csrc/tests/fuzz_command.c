@@ -17,7 +17,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     uint32_t at = 0, compares = 0, parts = 0;
     const char *wrong = command_decode(data, size, COMMAND_VERSION, &decoded, &newer);
     if (newer && !wrong) abort();
+    uint32_t claimed = command_parts(data, size);
     if (wrong) return 0;
+    if (claimed != (uint32_t)decoded.compares + decoded.thens + decoded.elses) abort();
     inside(decoded.key, data, size);
     inside(decoded.end, data, size);
     inside(decoded.value, data, size);

@@ -189,6 +189,7 @@ int main(void) {
 
     length = transaction(bytes, "a", "b");
     CHECK(!command_decode(bytes, length, 1, &decoded, &newer));
+    CHECK(command_parts(bytes, length) == 2 && command_parts(bytes, COMMAND_HEAD + 5) == 0);
     length = transaction(bytes, "a", "a"); /* a key written twice */
     CHECK(command_decode(bytes, length, 1, &decoded, &newer));
     return 0;

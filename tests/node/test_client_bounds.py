@@ -105,8 +105,14 @@ def test_one_client_cannot_use_all_watches(node: NativeNode) -> None:
         assert len(messages.decode_watch(honest.answer(1).result).events) == 1
 
 
-def test_node_stops_reading_from_a_client_with_many_pending_large_writes() -> None:
+@pytest.mark.parametrize("kind", ["long values", "many operations", "many fenced operations"])
+def test_node_stops_reading_from_a_client_with_many_pending_large_writes(kind: str) -> None:
     """Otherwise the writes of other clients would come after all of them in the log."""
+    if kind == "long values":
+        writes = [commands.put("large", bytes(900_000))] * 4
+    else:
+        deletes = [commands.do_delete(str(number)) for number in range(128)]
+        writes = [commands.transaction([], deletes, fence=("lock", 1) if "fenced" in kind else None)] * 20
     with Cluster() as cluster:
         leader = cluster.leader()
         with WireClient(leader) as client:
@@ -115,8 +121,8 @@ def test_node_stops_reading_from_a_client_with_many_pending_large_writes() -> No
                 if node is not leader:
                     node.stop()  # so that nothing is committed
             before = count(leader, "stalled")
-            for number in range(4):
-                client.ask(Kind.PROPOSE, commands.put(f"large/{number}", bytes(900_000)))
+            for write in writes:
+                client.ask(Kind.PROPOSE, write)
             until(lambda: count(leader, "stalled") > before)
 
 

@@ -146,6 +146,7 @@ from quorate.store._csrc cimport (
     command_admit,
     command_frees,
     command_needs_admission,
+    command_parts,
     forest_bytes,
     forest_count,
     forest_free_holds,

@@ -4,19 +4,24 @@ The log is one sequence, so the write of one client waits for the large commands
 therefore has only a few large commands on their way. When they are done, the node does not read from this client for as
 long as they took, if other clients sent requests meanwhile. So these others have at least half of the time to themselves.
 A client that is alone is not held up.
+
+A transaction with many parts is large too, however short it is: applying it takes as long as that many commands.
 """
 
 cdef enum:
     LARGE_COMMAND = 65536            # bytes; the log writes larger commands one after the other
+    LARGE_TRANSACTION = 16           # comparisons and operations
+    PART_BYTES = 256                 # what each of them counts for, beside its own bytes
     CLIENT_LARGE_ENOUGH = 524288     # bytes of unanswered large commands; then the client is not read from for a while
 
 cdef uint64_t CLIENT_REST_MAX_US = 100000  # so that a client pays for its own writes, not for a cluster that stood still
 
 
-cdef inline void count_large(Client *client, uint64_t length, int change) noexcept nogil:
-    """A command of this length was received (1) or answered (-1)."""
-    if length > LARGE_COMMAND:
-        client.large_bytes += change * <int64_t>length
+cdef inline void count_large(Client *client, const buffer *body, int change) noexcept nogil:
+    """A request with this body was received (1) or answered (-1)."""
+    cdef uint32_t parts = command_parts(<const uint8_t *>body.bytes, body.length)
+    if body.length > LARGE_COMMAND or parts > LARGE_TRANSACTION:
+        client.large_bytes += change * (<int64_t>body.length + <int64_t>parts * PART_BYTES)
 
 
 cdef inline uint64_t requests_of_others(const Client *client) noexcept nogil:

@@ -185,5 +185,6 @@ cdef extern from "command.h" nogil:
     int command_needs_admission(const uint8_t *bytes, size_t length)
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
+    uint32_t command_parts(const uint8_t *bytes, size_t length)
     int command_frees(const uint8_t *bytes, size_t length)
     void command_number(uint8_t *bytes, uint64_t session, uint64_t number, uint32_t window)
