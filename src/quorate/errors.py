@@ -55,6 +55,7 @@ class QuorateError(Exception):
     """
 
     outcomes: list[int | QuorateError] | None = None
+    _is_from_store = False  # the state store of an app has raised it
 
 
 class NotHappened(QuorateError):
@@ -74,7 +75,7 @@ class NoQuorum(NotHappened):
 
 
 class Overloaded(NotHappened):
-    """A queue is full. Try again after a pause."""
+    """A queue is full, or a call could not have finished in time. Try again after a pause."""
 
 
 class Rejected(NotHappened):
@@ -162,6 +163,8 @@ class CallFailed(QuorateError):
 
     _declared: bytes = b""  # the encoded exception, if its class is declared with @app.error
     _has_run = True  # False if the activation failed, and not the method
+    _is_outage = False  # the code passed on an error that says that something else is not available
+    _is_prevented = False  # Quorate itself raised that error, for a reason that is no fault of the code
 
     def __init__(self, message: str, *, type: str = "", text: str = "") -> None:
         super().__init__(message)

@@ -16,9 +16,9 @@ from click.testing import CliRunner
 
 import quorate.aio
 import quorate.app as q
-from quorate import RequestTimeout, Unreachable
+from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
-from quorate.app.hosting import agenda, host, neighbor, problems
+from quorate.app.hosting import agenda, host, neighbor, outbox, problems
 from quorate.app.placement import membership, plan
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.transport.server import stop_listening
@@ -37,6 +37,7 @@ def adjust_pauses(monkeypatch):
     monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(pause=0.01))
 
 
 async def until(probe, expected=True):
@@ -57,7 +58,7 @@ async def time_out(call, has_started):
     timeout = 0.05
     while not has_started():
         timeout *= 2
-        with pytest.raises((RequestTimeout, Unreachable)):
+        with pytest.raises((Overloaded, RequestTimeout, Unreachable)):
             await call(timeout)
 
 

@@ -146,7 +146,7 @@ class Process:
         runtime = Runtime(app.extensions, self.loop, None, clock, None)
         facilities = Facilities(runtime, Tasks(), Deadlines(self.loop), Problems())
         storage = Storage(ClusterStore(self.client), clock, None)
-        self.host = Host(app.definitions, facilities, storage, None, lambda definition, component: None)
+        self.host = Host(app.definitions, facilities, storage, self.watcher, None, lambda definition, component: None)
         offers = {definition.name: definition.offer() for definition in app.definitions.values()}
         worker = Worker(
             self.name, f"sim:{self.name}", f"node of {self.name}", offers=offers, takes_over=not self.is_old

@@ -11,7 +11,7 @@ import pytest
 import quorate.app as q
 from app.rig import Counter, Gate, ignore_unaccepted_sockets, rigged, until
 from quorate import LimitExceeded, QuorateError
-from quorate.app.hosting import agenda, neighbor
+from quorate.app.hosting import courier, neighbor
 from quorate.app.state import reserve, results
 
 
@@ -114,7 +114,7 @@ async def test_rows_of_deleted_keys_are_swept(rig, keys):
 @pytest.mark.slow
 @rigged
 async def test_reminders_that_are_due_at_once_are_delivered_a_few_at_a_time(rig):
-    rig.monkeypatch.setattr(agenda, "TURN_SECONDS", 3600)  # or more would start on a slow machine
+    rig.monkeypatch.setattr(courier, "TURN_SECONDS", 3600)  # or more would start on a slow machine
     gate, count = Gate(), 500
 
     @rig.app.sharded(slots=4)

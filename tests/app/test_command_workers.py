@@ -13,7 +13,7 @@ import pytest
 
 from app.studio import Model, Page, app
 from cli.running import PATIENCE, Command
-from quorate import RequestTimeout, Unreachable
+from quorate import Overloaded, Unreachable
 from quorate.app.admin import operations
 from quorate.app.hosting.host import ACTIVATING_MAX
 from quorate.app.model.definition import Definition
@@ -113,7 +113,7 @@ def test_activation_that_never_returns_holds_up_nothing_else(url: str, run: Call
         await asyncio.sleep(0)  # all of them are sent
         assert await Page.at("bert", timeout=20.0).visit() == 1, "before the others are given up"
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} == {RequestTimeout}
+        assert {type(outcome) for outcome in outcomes} == {Overloaded}
 
         second = run("second")
         definition = Page.__quorate__
@@ -127,7 +127,7 @@ def test_activation_that_never_returns_holds_up_nothing_else(url: str, run: Call
             assert await running.watcher.change(PATIENCE)
         assert await in_thread(first.end, signal.SIGTERM) == 0
         assert await Page.at("anna").visit() == 2
-        with pytest.raises(RequestTimeout):
+        with pytest.raises(Overloaded, match="being activated"):
             await Page.at("stuck-0", timeout=0.5).visit()
         assert await in_thread(second.end, signal.SIGTERM) == 0
 

@@ -25,7 +25,7 @@ from quorate import (
     Unreachable,
 )
 from quorate.app.admin import operations
-from quorate.app.hosting import host
+from quorate.app.hosting import host, turns
 
 
 class Item(msgspec.Struct):
@@ -437,7 +437,8 @@ def test_deadline_is_inherited_and_ends_the_call(remote: bool) -> None:
     play(app, scenario, remote=remote)
 
 
-def test_full_queue_raises_overloaded() -> None:
+def test_full_queue_raises_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "CALLS_MAX", 1000)
     app = q.App("full")
 
     @app.sharded(slots=4, state="memory")

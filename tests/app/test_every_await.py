@@ -11,7 +11,8 @@ from app.rig import ignore_unaccepted_sockets, rigged
 from app.stories.plot import Plot
 from app.stories.story import Story, mixed_faults, single_faults
 from quorate.app.calling import caller
-from quorate.app.hosting.incoming import Delivery, Incoming
+from quorate.app.hosting.delivery import Delivery
+from quorate.app.hosting.incoming import Incoming
 from quorate.app.model import functions
 from quorate.app.state.view import StateView
 

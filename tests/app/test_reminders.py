@@ -19,7 +19,7 @@ from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
-from quorate.app.hosting import agenda, host
+from quorate.app.hosting import agenda, backlog, host
 from quorate.testing import run_app
 
 app = q.App("reminders")
@@ -183,7 +183,7 @@ async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
     keys: int, names: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agenda, "HINTS_MAX", 8)
-    monkeypatch.setattr(agenda, "OVERDUE_MAX", 4)
+    monkeypatch.setattr(backlog, "HINTS_MAX", 8)
     app, delivered, sizes = q.App("many"), [], []
     delays = (10, 100, 86_400)
 
@@ -197,14 +197,14 @@ async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
 
         async def on_reminder(self, name: str) -> None:
             delivered.append((self.key, name, rig.clock.now() - start))
-            sizes.extend([len(chores._chores), chores._backlog])
+            sizes.extend([len(chores._chores), len(rig.running.host.courier._waiting)])
 
     async with run_app(app) as rig:
-        start, chores = rig.clock.now(), rig.running.host.agenda
+        start, chores = rig.clock.now(), rig.running.host.courier.agenda
         await asyncio.gather(*(Loan.at(key, timeout=60).plan(delays[-1]) for key in range(keys)))
         assert len(chores._chores) == 0
         await asyncio.gather(*(Loan.at(key, timeout=60).plan(delay) for key in range(keys) for delay in delays[:-1]))
         await rig.clock.advance(delays[-1])
     expected = [(key, f"{delay}/{number}", delay) for key in range(keys) for delay in delays for number in range(names)]
     assert sorted(delivered) == sorted(expected)
-    assert max(sizes) <= 8 + agenda.STARTING_MAX // agenda.REMINDER_WEIGHT
+    assert max(sizes) <= 8

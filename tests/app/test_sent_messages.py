@@ -99,7 +99,7 @@ async def test_duplicate_is_recognized_after_a_year_and_after_both_states_were_d
 
 @rigged
 async def test_message_that_hangs_or_raises_holds_up_only_its_own_pair(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 1000)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1000, pause=0.01))
     gate, broken = Gate(), {-1}
 
     async def misbehave(number):
@@ -133,7 +133,7 @@ async def test_target_must_be_idempotent(rig):
 
 @rigged
 async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set_aside(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 5)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=5, pause=0.01))
     attempts = []
 
     async def refuse_negative(number):
@@ -154,7 +154,7 @@ async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set
 @pytest.mark.parametrize("defect", ["too large", "too slow"])
 @rigged
 async def test_message_that_can_never_be_stored_does_not_block_its_pair_forever(rig, defect, monkeypatch):
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
 
     @rig.app.sharded(slots=1)
     class Account(Counter):
@@ -179,7 +179,7 @@ async def test_message_that_can_never_be_stored_does_not_block_its_pair_forever(
 
 @rigged
 async def test_message_waits_for_a_receiver_that_cannot_be_activated(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
     attempts = itertools.count()
 
     @rig.app.sharded(slots=1)
@@ -250,7 +250,7 @@ async def test_messages_of_a_component_that_was_removed_and_added_again_arrive(r
 
 @rigged
 async def test_message_of_the_largest_size_is_set_aside_too(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
 
     @rig.app.sharded(slots=1)
     class Archive(Counter):

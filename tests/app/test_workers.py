@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -191,7 +192,7 @@ def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happen
         unused: Any = None
         loop = asyncio.get_running_loop()
         server, peers = (
-            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, unused, connection)),
+            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, unused, Mock(), connection)),
             Peers("shop", "caller", b"secret", Deadlines(loop)),
         )  # fmt: skip
         opening = asyncio.ensure_future(peers.connect("w1", await server.start("127.0.0.1:0")))

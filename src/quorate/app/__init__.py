@@ -43,6 +43,7 @@ from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
 from quorate.app.model.headers import headers
 from quorate.app.model.methods import call, cast, read, stream
+from quorate.app.model.retry import Retry
 from quorate.app.running import Running
 from quorate.app.state.store import StateStore
 
@@ -52,6 +53,7 @@ __all__ = [
     "Component",
     "Feed",
     "Proceed",
+    "Retry",
     "Run",
     "Running",
     "StateStore",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import inspect
 import os
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final, Protocol, final
@@ -21,14 +22,17 @@ from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
 from quorate.app.checkup import watch_declarations, watch_health
+from quorate.app.hosting.capacity import THREADS
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
+from quorate.app.hosting.orphans import watch_orphans
 from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
 from quorate.app.hosting.turns import Facilities
+from quorate.app.hosting.watchdog import Watchdog
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import Scheduler
 from quorate.app.model.clock import Clock
@@ -57,7 +61,6 @@ __all__ = ["Running", "Target"]
 
 Target = str | aio.Client | aio.Node | threaded.Node | None
 
-THREADS: Final = 32
 TTL_SECONDS: Final = 5.0
 """After which a silent worker loses its slots, unless the service behind the client keeps sessions for longer."""
 
@@ -121,7 +124,8 @@ class Running:
     async def __aenter__(self) -> Running:
         async with contextlib.AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
-            threads = ThreadPoolExecutor(THREADS, thread_name_prefix=f"{self.app.name}-handler")
+            shares = len(self.app.definitions) + 1  # the last one is for subscriptions
+            threads = ThreadPoolExecutor(THREADS * shares, thread_name_prefix=f"{self.app.name}-handler")
             stack.callback(threads.shutdown, wait=False)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
@@ -200,7 +204,7 @@ class Running:
         stack.push_async_callback(tasks.close)
         facilities = Facilities(self.runtime, tasks, self.deadlines, problems)
         storage = Storage(self.store, self.clock, guard.require)
-        self.host = host = Host(definitions, facilities, storage, self.caller, self.provide)
+        self.host = host = Host(definitions, facilities, storage, self.watcher, self.caller, self.provide)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
             self.scheduler = Scheduler(host, table, definitions["jobs"], jobs)
@@ -213,7 +217,9 @@ class Running:
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
-        server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
+        watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
+        accept = functools.partial(RemoteDispatcher, host, topics, watchdog)
+        server = Server(self.app.name, secret, accept, peers.encryption)
         loop = asyncio.get_running_loop()
         listen, advertise = self._listen, self._advertise
         if listen is None or is_any_host(listen):
@@ -227,7 +233,7 @@ class Running:
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
-            encrypted=peers.encryption is not None, takes_over=True, format=FORMAT,
+            encrypted=peers.encryption is not None, takes_over=True, format=FORMAT, orders_messages=True,
         )  # fmt: skip
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if self._ttl is None else self._ttl
         self.membership = Membership(
@@ -250,6 +256,10 @@ class Running:
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
         background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
         background += [watch_health(host), watch_declarations(self.app.name, table, definitions)]
+        orphans = watch_orphans(
+            self.name, definitions.values(), self.watcher, self.store, host.orphans, self.membership.reconsider
+        )
+        background += [host.courier.watch_stalls(), orphans]
         for work in background:
             stack.callback(tasks.start(work).cancel)
 
@@ -308,6 +318,18 @@ class Running:
         finally:
             for number in signals:
                 loop.remove_signal_handler(number)
+
+
+def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
+    """Yield the functions that a worker calls, with their names for the log."""
+    for name, definition in app.definitions.items():
+        for attribute, function in inspect.getmembers(definition.cls, inspect.isfunction):
+            if getattr(Component, attribute, None) is not function:
+                yield f"{name}.{attribute}()", function
+    for name, job in app.jobs.items():
+        yield f"the job {name}", job.function
+    for subscription in app.subscriptions:
+        yield subscription.method.shown, subscription.method.function
 
 
 def check_labels(labels: Sequence[str]) -> tuple[str, ...]:

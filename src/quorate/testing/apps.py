@@ -120,7 +120,7 @@ class AppRig:
 
     def _find_work(self) -> object:
         host, scheduler = self._host, self.running.scheduler
-        if not host.agenda.is_idle:
+        if not host.courier.is_idle:
             return "a reminder or a message"
         if scheduler is not None and not scheduler.is_idle:
             return "a job"
@@ -130,7 +130,7 @@ class AppRig:
             return None
         for activation in host.activations():
             self._passivate(activation)
-            if activation._running or activation.waiting or activation._uncommitted or not activation.is_open:
+            if activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
                 return activation
         return None
 

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from app.admin import bank
 from app.conftest import address, url
 from postgres.conftest import cluster, installed
+from quorate.app import Retry
 from quorate.app.hosting import agenda, outbox
 from quorate.app.sync import SyncRunning
 from quorate.cli import main
@@ -71,5 +72,5 @@ def worker(url, store):
 @pytest.fixture
 def impatient(monkeypatch):
     """Sets a message aside after its first failure."""
-    monkeypatch.setattr(outbox, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr(outbox, "RETRY", Retry(attempts=1, pause=0.01))
     monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)

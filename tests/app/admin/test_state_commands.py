@@ -6,6 +6,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 
+import click.testing
 import msgspec
 import pytest
 
@@ -14,9 +15,9 @@ from app.admin import bank
 from app.admin.bank import Account, Card
 from app.admin.conftest import on_every_store
 from cli.running import PATIENCE, until
-from quorate.app import running
+from quorate.app import Retry, running
 from quorate.app.admin.values import from_json, to_json
-from quorate.app.hosting import agenda
+from quorate.app.hosting import outbox
 from quorate.app.sync import SyncRunning
 from quorate.app.transport import wire
 
@@ -178,8 +179,7 @@ def test_messages_set_aside_are_retried_once_or_dropped(impatient, worker, shell
 
 @on_every_store
 def test_waiting_messages_are_dropped_or_retried_at_once(worker, shell, monkeypatch):
-    monkeypatch.setattr(agenda, "RETRY_SECONDS", 100)
-    monkeypatch.setattr(agenda, "RETRY_SECONDS_MAX", 100)
+    monkeypatch.setattr(outbox, "RETRY", Retry(pause=100))
     shell.run("state set bank Account ben", "--", "-1")
     for cents in (1, 20, 300):
         worker.call(Account.at("anna").pay("ben", cents))
@@ -191,6 +191,40 @@ def test_waiting_messages_are_dropped_or_retried_at_once(worker, shell, monkeypa
     shell.run("messages bank", "--retry", first["id"])
     until(lambda: not shell.json("messages bank")["messages"])
     assert worker.call(Account.at("ben").balance()) == 301
+
+
+@on_every_store
+def test_all_waiting_messages_are_dropped_only_on_request(worker, shell, monkeypatch):
+    monkeypatch.setattr(outbox, "RETRY", Retry(pause=100))
+    shell.run("state set bank Account ben", "--", "-1")
+    for sender in ["anna"] * 130 + ["carl"]:
+        worker.call(Account.at(sender, timeout=PATIENCE).pay("ben", 1))
+    assert "add --waiting" in shell.run("messages bank --drop all").stderr
+    assert "--waiting belongs to" in shell.run("messages bank --waiting", code=2).stderr
+    assert shell.json("messages bank Account anna --drop all --waiting")["messages"] == 130
+    assert [row["key"] for row in shell.json("messages bank")["messages"]] == ["carl"]
+    shell.run("state set bank Account ben 0")
+    worker.call(Account.at("anna", timeout=PATIENCE).pay("ben", 20))
+    shell.run("messages bank --retry all --waiting")
+    until(lambda: worker.call(Account.at("ben", timeout=PATIENCE).balance()) == 21)
+
+
+@on_every_store
+def test_retry_of_a_message_that_was_overtaken_warns_first(impatient, worker, shell, monkeypatch):
+    shell.run("state set bank Account ben", "--", "-1")
+    for sender in "anna", "carl":
+        worker.call(Account.at(sender, timeout=PATIENCE).pay("ben", 1))
+    until(lambda: [row["state"] for row in shell.json("messages bank")["messages"]] == ["set aside"] * 2)
+    shell.run("state set bank Account ben 0")
+    worker.call(Account.at("anna", timeout=PATIENCE).pay("ben", 20))
+    until(lambda: [row["overtaken"] for row in shell.json("messages bank")["messages"]] == [True, False])
+    assert not shell.run("messages bank Account carl --retry all").stderr
+    with monkeypatch.context() as terminal:
+        terminal.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda stream: True)
+        assert "Retry anyway?" in shell.run("messages bank --retry all", code=1).output
+    warning = shell.run("messages bank --retry all").stderr
+    assert "Later messages have overtaken credit() from Account anna to Account ben" in warning
+    until(lambda: worker.call(Account.at("ben", timeout=PATIENCE).balance()) == 22)
 
 
 def test_call_reaches_every_kind_of_component(worker, shell):

@@ -5,9 +5,11 @@ Reading never activates a key. A listing has a member ``next``: the cursor of it
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
-from collections.abc import Sequence
+import itertools
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, Literal, TypeAlias, TypeVar, final
 from urllib.parse import quote, unquote
 
@@ -19,7 +21,7 @@ from quorate.app.admin.values import key_fields, timestamp, to_json
 from quorate.app.hosting.requests import Listed, ParseKey, Settle
 from quorate.app.model.slots import slot_of
 from quorate.app.state.head import Head, decode_head
-from quorate.app.state.messages import StoredMessage
+from quorate.app.state.messages import PAIR_BYTES, Receipt, StoredMessage, sequence_of
 from quorate.app.state.store import Address, Row
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
@@ -139,7 +141,9 @@ class Inspector:
     async def messages(self, scope: Address | str | None, after: str | None, limit: int) -> Document:
         """List the messages that were set aside, and then those that wait."""
         rows, cursor = await self._page(MESSAGE_KINDS, scope, after, limit)
-        return {"messages": [self._describe_message(row) for row in rows], "next": cursor}
+        flags = await asyncio.gather(*map(self._is_overtaken, rows))
+        messages = [self._describe_message(row) | {"overtaken": flag} for row, flag in zip(rows, flags, strict=True)]
+        return {"messages": messages, "next": cursor}
 
     def _describe_message(self, row: Row) -> Document:
         message = _message(row)
@@ -154,19 +158,75 @@ class Inspector:
             "error": message.error or None,
         }
 
-    async def settle(self, scope: Address | str | None, id: str, action: Literal["retry", "drop"]) -> int:
-        """Retry or drop a message, or with the id "all" those that were set aside. Returns their number."""
-        count, cursor = 0, None
-        while True:
-            rows, cursor = await self._page(["failed"] if id == "all" else MESSAGE_KINDS, scope, cursor, PAGE_MESSAGES)
-            for row in rows:
-                if id in ("all", _message(row).id):
-                    count += await self.admin.change(Settle(self._address(row), row.name, action))
-            if cursor is None or (count and id != "all"):
-                break
+    async def _is_overtaken(self, row: Row) -> bool:
+        """Return whether a retry of a message that was set aside would come after a later one of its pair."""
+        if row.kind != "failed":
+            return False
+        message, pair = _message(row), row.name[:PAIR_BYTES]
+        sender = self._address(row)
+        if await self._reader.scan(sender, "message", pair, prefix_end(pair), 1):
+            return True
+        if message.component not in self.admin.table.declarations:
+            return False
+        receiver = address_of(self.admin, message.component, message.place.encode() or message.key)
+        receipts = await self._reader.scan(receiver, "received", pair, pair + b"\0", 1)
+        if not receipts:
+            return False
+        last = msgspec.msgpack.decode(receipts[0].value or b"", type=Receipt).sequence
+        if last <= sequence_of(row.name):
+            return False
+        # Sequence numbers count the messages to all receivers. Only the last one is known to belong to this pair.
+        name = b"%b%016x" % (pair, last)
+        return not await self._reader.scan(sender, "failed", name, name + b"\0", 1) or await self._has_gap(row, last)
+
+    async def _has_gap(self, row: Row, last: int) -> bool:
+        """Return whether a message between one that was set aside and a later such one may have been delivered."""
+        count = last - sequence_of(row.name) + 1
+        end = b"%b%016x" % (row.name[:PAIR_BYTES], last + 1)
+        limit = min(count, PAGE_MESSAGES)
+        return len(await self._reader.scan(self._address(row), "failed", row.name, end, limit)) < count
+
+    async def overtaken(self, scope: Address | str | None, id: str) -> list[Document]:
+        """Return those of the messages that :meth:`settle` would retry which later ones have overtaken."""
+        messages = []
+        async for rows in self._select(["failed"], scope, id):
+            flags = await asyncio.gather(*map(self._is_overtaken, rows))
+            messages += [self._describe_message(row) for row in itertools.compress(rows, flags)]
+        return messages
+
+    async def settle(
+        self, scope: Address | str | None, id: str, action: Literal["retry", "drop"], *, waiting: bool = False
+    ) -> int:
+        """Retry or drop a message, and return the number of messages.
+
+        The id "all" selects those that were set aside, and with ``waiting`` also those that wait.
+        """
+        count = 0
+        async for rows in self._select(["failed"] if id == "all" and not waiting else MESSAGE_KINDS, scope, id):
+            for (sender, _), pair in itertools.groupby(rows, lambda row: (self._address(row), row.name[:PAIR_BYTES])):
+                first, *more = (row.name for row in pair)
+                settled = await self.admin.change(Settle(sender, first, action, tuple(more)))
+                for name in more if isinstance(settled, bool) else ():  # an older worker
+                    count += await self.admin.change(Settle(sender, name, action))
+                count += settled
         if not count and id != "all":
             raise Rejected(f"there is no message {id!r}: it may have been delivered; see `quorate app messages`")
         return count
+
+    async def has_waiting(self, scope: Address | str | None) -> bool:
+        """Return whether a message waits."""
+        return bool((await self._page(["message"], scope, None, 1))[0])
+
+    async def _select(self, kinds: Sequence[Listed], scope: Address | str | None, id: str) -> AsyncIterator[list[Row]]:
+        """Yield pages of the messages with an id, or of all."""
+        cursor = None
+        while True:
+            rows, cursor = await self._page(kinds, scope, cursor, PAGE_MESSAGES)
+            selected = [row for row in rows if id in ("all", _message(row).id)]
+            if selected:
+                yield selected
+            if cursor is None or (selected and id != "all"):
+                return
 
     def _address(self, row: Row) -> Address:
         if not self.admin.declaration(row.component).kind.startswith("daemon"):

@@ -55,6 +55,7 @@ FORWARD_SECONDS: Final = 30.0
 """How long a cast waits for the next owner of its slot."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
+STILL_OPEN_MAX: Final = 64
 
 _epochs_decoder: Final = msgspec.msgpack.Decoder(tuple[int, ...])
 _callers: Final[weakref.WeakSet[Caller]] = weakref.WeakSet()
@@ -78,6 +79,7 @@ class Caller:
         watcher.listen(self._check_peers)
         self._numbers: Iterator[int] = itertools.count(1)
         self._idempotent_calls: dict[int, None] = {}  # numbers of the idempotent calls in flight, in order
+        self._calls_by_key: dict[tuple[str, bytes], list[int]] = {}
         self._ended = ""
         """Why this process makes no more calls; empty while the app runs."""
         _callers.add(self)
@@ -127,6 +129,7 @@ class Caller:
                 call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
                 headers = None if call.extra is None else call.extra.headers
                 call.extra = Extra(headers, call_id.expires - time.monotonic(), method.digest(arguments, named))
+                call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
                 if context is not None:
                     return method.decode_result(await self._send_nested(context, reference, method, call))
             elif reference.idempotency_key is not None and not method.is_read:
@@ -150,12 +153,23 @@ class Caller:
         """Send an idempotent call that only this process can repeat."""
         name, number, in_flight = self._name, next(self._numbers), self._idempotent_calls
         in_flight[number] = None
-        call.idempotency_key = (name, number, next(iter(in_flight)))
+        lowest, key = next(iter(in_flight)), (method.component, call.key)
+        call.idempotency_key = (name, number, lowest)
+        # A slow call holds `lowest` back. These two let keys drop the results of later calls nevertheless.
+        of_key = self._calls_by_key.setdefault(key, [])
+        of_key.append(number)
+        call.lowest_of_key = of_key[0]
+        if number - lowest > 2 * len(in_flight):
+            call.extra = call.extra or Extra()
+            call.extra.still_open = tuple(itertools.islice(in_flight, STILL_OPEN_MAX))
         doubts: list[object] = []
         try:
             return await self.send(reference, method, call, doubts.append)
         finally:
             del in_flight[number]
+            of_key.remove(number)
+            if not of_key:
+                del self._calls_by_key[key]
             # Later calls must not declare this one finished while a part of it may still be running, or its nested
             # calls would be refused as late copies. So they use another name.
             if doubts and name == self._name:
@@ -192,7 +206,7 @@ class Caller:
                         now = time.monotonic()
                     if call.extra is not None:
                         self._check_format(call, owner.worker)
-                    call.epoch, call.seconds = owner.epoch, deadline - now
+                    call.epoch, call.seconds, call.sent_at = owner.epoch, deadline - now, now
                     if method.is_cast:
                         peer.tell(call)
                         return msgspec.Raw()
@@ -219,6 +233,31 @@ class Caller:
                         continue
             now = await self._wait_for_claim(reference, claim, refusal, deadline)
 
+    async def send_once(self, owner: Claim, calls: Sequence[Call]) -> list[msgspec.Raw | QuorateError]:
+        """Send calls together to the owner of their slot, and return the encoded result or the error of each.
+
+        Calls that could not be sent have no outcome. If that is true of the first one, this raises its error.
+        """
+        peer = self._peers.by_worker.get(owner.worker) or await self._connect(owner.worker)
+        now, futures = time.monotonic(), list[asyncio.Future[Answer]]()
+        try:
+            for call in calls:
+                call.epoch, call.sent_at = owner.epoch, now
+                futures.append(peer.ask(call, now + call.seconds))
+        except QuorateError:
+            if not futures:
+                raise
+        try:
+            answers = [await future for future in futures]
+        except asyncio.CancelledError:
+            for call in calls:
+                peer.forget(call.id)
+            raise
+        return [
+            answer.value if type(answer) is Reply else _error_of(call, answer)
+            for call, answer in zip(calls, answers, strict=False)
+        ]
+
     def _check_format(self, call: Call, name: str) -> None:
         worker = self._table.workers.get(name)
         if call.idempotency_key and not call.idempotency_key[1] and worker is not None and worker.format < FORMAT:
@@ -232,7 +271,7 @@ class Caller:
                 raise Unreachable(f"no worker has taken its slot over within {FORWARD_SECONDS:g} s")
             await self._watcher.change(1.0)
         peer = self._peers.by_worker.get(claim.worker) or await self._connect(claim.worker)
-        peer.tell(msgspec.structs.replace(call, epoch=claim.epoch))
+        peer.tell(msgspec.structs.replace(call, epoch=claim.epoch, sent_at=0.0))
 
     async def _inherit(self, context: Context, reference: Reference, method: Method, call: Call) -> None:
         """Give a nested call the deadline and the chain of the running invocation. Raises CallCycle."""
@@ -265,8 +304,8 @@ class Caller:
         """Wait a moment for another claim of the slot, and return the current time. Raises the last error at the
         deadline."""
         now = time.monotonic()
-        until = min(now + MOVED_SECONDS, deadline)
-        while now < until and self._table.claim(reference.definition.name, reference.slot) == claim:
+        until = deadline if claim is None and refusal is None else min(now + MOVED_SECONDS, deadline)
+        while now < until and not self._ended and self._table.claim(reference.definition.name, reference.slot) == claim:
             await self._watcher.change(until - now)
             now = time.monotonic()
         if now >= deadline:
@@ -366,7 +405,7 @@ class Caller:
         while True:
             claim = self._table.claim(name, slot)
             if claim is not None:
-                call = msgspec.structs.replace(call, epoch=claim.epoch, seconds=deadline - now)
+                call = msgspec.structs.replace(call, epoch=claim.epoch, seconds=deadline - now, sent_at=now)
                 try:
                     peer = self._peers.by_worker.get(claim.worker) or await self._connect(claim.worker)
                     peer.open(call, answers.put_nowait)

@@ -16,7 +16,6 @@ from quorate.app.hosting.timers import Timer
 from quorate.app.hosting.turns import Facilities, Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
-from quorate.app.model.exceptions import is_outage
 from quorate.app.state.view import StateView
 from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
 
@@ -70,6 +69,8 @@ class Activation(Turns):
             turn.callback(limit.release)
             turn.callback(self.facilities.deadlines.remove, turn)
             self.facilities.deadlines.add(time.monotonic() + TURN_SECONDS, contextlib.ExitStack.close, turn)
+            if not (self.has_waiting or self.owned.definition.is_always_active):
+                self._fail()  # its calls were refused meanwhile
             if self.ending is None:
                 hook = Work("hook", "__init__", ACTIVATE_SECONDS, self._initialize)
                 await self.run_now(hook)
@@ -101,9 +102,10 @@ class Activation(Turns):
             self.facilities.problems.add(self.owned, self.key, hook, error)
             if isinstance(error, CallFailed):
                 error._has_run = False
-                error = Unreachable(str(error)) if is_outage(error) else error  # which callers send again
+                error = Unreachable(str(error)) if error._is_outage else error  # which callers send again
             for invocation in self.take_waiting():
                 if invocation.kind == "cast" and isinstance(error, Unreachable):
+                    invocation.busy_seconds = 0.0
                     self.waiting.append(invocation)
                 else:
                     invocation.fail(error)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import final
+import asyncio
+import math
+import time
+from typing import Final, final
 
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.incoming import Incoming, Stream
 from quorate.app.hosting.topics import Topics
+from quorate.app.hosting.watchdog import Watchdog
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import (
     Call,
@@ -24,11 +28,15 @@ from quorate.errors import LimitExceeded, QuorateError, RequestTimeout
 
 __all__ = ["Dispatcher", "RemoteDispatcher"]
 
+LATE_SECONDS: Final = 0.05
+"""A call that has spent longer in buffers has not found a worker that keeps up."""
+QUIET_SECONDS: Final = 0.1
+DRIFT: Final = 0.001
+"""How much faster the clock of a worker may run than that of a caller."""
+
 
 class Dispatcher:
     """Serves one caller. For the caller in this process, it takes the place of a connection."""
-
-    _is_eager = False
 
     def __init__(self, host: Host, topics: Topics, answer: SendAnswer) -> None:
         self._host = host
@@ -40,7 +48,7 @@ class Dispatcher:
     def send(self, message: Message, *, now: bool = True) -> None:
         """Start a call, or update a running one. Raises an error only if the call was not started."""
         if type(message) is Call:
-            incoming = self._host.receive(message, self._answered, self._is_eager)
+            incoming = self._host.receive(message, self._answered)
             if message.id and incoming is not None and not incoming.is_answered:
                 self._calls[message.id] = incoming
         elif isinstance(message, Publish):
@@ -81,36 +89,64 @@ class Dispatcher:
 
 @final
 class RemoteDispatcher(Dispatcher):
-    """Serves a connection. While its peer is behind with reading answers, its further calls wait."""
+    """Serves a connection. While its peer is behind with reading answers, its further calls wait.
 
-    _is_eager = True
+    A call says when it was sent, by the caller's clock. The quickest call shows how the two clocks differ, and whatever
+    another call takes longer is time that it has spent in buffers. That time counts against its deadline.
+    """
 
-    def __init__(self, host: Host, topics: Topics, connection: Connection) -> None:
+    def __init__(self, host: Host, topics: Topics, watchdog: Watchdog, connection: Connection) -> None:
         super().__init__(host, topics, connection.send)
+        self._watchdog = watchdog
         self._connection = connection
         self._held: list[Message] = []
+        self._offset = math.inf
+        self._heard_at = 0.0
         connection.on_room = self._resume
 
     def receive(self, messages: list[Message]) -> None:
         """Handle messages of the peer."""
-        connection, held = self._connection, self._held
+        connection, held, host, now = self._connection, self._held, self._host, time.monotonic()
+        quiet, self._heard_at = now - self._heard_at, now
+        if quiet > QUIET_SECONDS and not self._watchdog.has_stalled(now):
+            self._offset = math.inf  # nothing has waited here, and the caller's clock may have stood still
+        offset = self._offset + quiet * DRIFT
         for message in messages:
-            if held or connection.is_congested:
+            if held or connection.is_congested or (not message.id and self._must_wait(message)):
                 if not held:
                     connection.set_reading(False)
                 held.append(message)
                 continue
             try:
-                self.send(message)
+                if type(message) is not Call:
+                    self.send(message)
+                    continue
+                arrived_at = now
+                if message.sent_at:
+                    if message.sent_at + offset < now:
+                        arrived_at = message.sent_at + offset
+                    else:
+                        offset = now - message.sent_at
+                incoming = host.receive(message, self._answered, arrived_at, True, now - arrived_at > LATE_SECONDS)
+                if message.id and incoming is not None and not incoming.is_answered:
+                    self._calls[message.id] = incoming
             except QuorateError as error:
                 if message.id:
                     connection.send(encode_error(message.id, error))
                 elif isinstance(message, Call):
-                    self._host.cast_not_run(message, error)
+                    host.cast_not_run(message, error)
+        self._offset = offset
+
+    def _must_wait(self, message: Message) -> bool:
+        """Return whether a cast waits for the next pass of the loop. Nobody would send it again if it was refused."""
+        if not (self.open and isinstance(message, Call) and self._host.is_crowded(message)):
+            return False
+        asyncio.get_running_loop().call_soon(self._resume)
+        return True
 
     def _resume(self) -> None:
         if self._held:
-            messages, self._held = self._held, []
+            messages, self._held, self._heard_at = self._held, [], time.monotonic()
             self._connection.set_reading(True)
             self.receive(messages)
 

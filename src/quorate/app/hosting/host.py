@@ -10,7 +10,6 @@ are active as long as this worker owns their slot.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import heapq
 import itertools
@@ -24,19 +23,23 @@ from typing import Any, Final, TypeAlias, final
 from quorate.app.calling.caller import Caller
 from quorate.app.hosting import reminders
 from quorate.app.hosting.activation import CANCEL_SECONDS, DEACTIVATE_SECONDS, Activation
-from quorate.app.hosting.agenda import Agenda, Chore
-from quorate.app.hosting.incoming import Cast, Delivery, Idempotent, Incoming, Stream, Transaction
+from quorate.app.hosting.admission import FLOOD_SHARE
+from quorate.app.hosting.chores import Chore, Done, Verdict
+from quorate.app.hosting.courier import Courier
+from quorate.app.hosting.delivery import Delivery
+from quorate.app.hosting.incoming import Cast, Idempotent, Incoming, Stream, Transaction
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.hosting.outbox import Outbox
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.standalone import run_standalone
+from quorate.app.hosting.trials import Trials
 from quorate.app.hosting.turns import Facilities
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.slots import Claim, SlotId
+from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.key import Storage
-from quorate.app.state.sweeps import sweep
 from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, End, HandOver, SendAnswer
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Rejected, Unsupported
@@ -51,7 +54,7 @@ CAST_PARKS: Final = 100
 PARKED_MAX: Final = 10_000
 """The most calls that wait in this way for one slot."""
 ACTIVATING_MAX: Final = 64
-"""How many keys are activated at a time. The others wait, for example after the loss of a worker."""
+"""How many keys of one component are activated at a time. The others wait, for example after the loss of a worker."""
 SWEEP_SECONDS: Final = 1.0
 EVICT_TRIES: Final = 64
 """How many active keys are checked to find an idle one when ``max_active`` is reached."""
@@ -73,6 +76,7 @@ class Host:
         definitions: Mapping[str, Definition],
         facilities: Facilities,
         storage: Storage,
+        watcher: TableWatcher,
         caller: Caller,
         provide: Callable[[Definition, Component[Any]], None],
     ) -> None:
@@ -91,45 +95,67 @@ class Host:
         """The last epoch of each slot that this worker has owned and lost, and the claim of the next owner if it is
         known."""
         self.facilities: Final = facilities
-        self.agenda: Final = Agenda(facilities, self._do_chore)
-        self._outbox = Outbox(definitions, caller, facilities.problems)
+        self.orphans: Final[dict[SlotId, bool]] = {}
+        """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
+        self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
+        self.courier: Final = Courier(facilities, watcher, self.outbox, self._remind)
+        self._trials = Trials(lambda: self.is_alive())
         self._storage = storage
         self._caller = caller
         self._provide = provide
         self._definitions = definitions
         self._methods = {
-            method.path: method for definition in definitions.values() for method in definition.methods.values()
+            method.path: (method, facilities.capacity.line(name, method.name, "call", uses_thread=method.uses_thread))
+            for name, definition in definitions.items()
+            for method in definition.methods.values()
         }
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """Deactivations and repairs under way. A key waits for its own, also if its slot was lost and has come back."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
-        self._activation_limit = asyncio.Semaphore(ACTIVATING_MAX)
+        self._activation_limits = {name: asyncio.Semaphore(ACTIVATING_MAX) for name in definitions}
         self._idle_checks: dict[str, list[IdleCheck]] = {name: [] for name in definitions}
         self._order = itertools.count()
         self._on_activation_failed: Final = functools.partial(self._deactivate, reason="failed")
 
     # Calls
 
-    def receive(self, call: Call, answer: SendAnswer, eager: bool = False) -> Incoming | None:
-        """Serve a call. Raises an error only if the call was not started. ``eager``: see :meth:`Turns.receive`."""
-        method = self._methods.get(call.method)
-        if method is None:
+    def receive(
+        self, call: Call, answer: SendAnswer, arrived_at: float = 0.0, eager: bool = False, is_late: bool = False
+    ) -> Incoming | None:
+        """Serve a call. Raises an error only if the call was not started.
+
+        ``eager``: see :meth:`Turns.receive`. ``is_late``: the call has waited in buffers since ``arrived_at``.
+        """
+        served = self._methods.get(call.method)
+        if served is None:
             if call.method == ADMIN and self.administer is not None:
                 self.administer(call, answer)
                 return None
             definition = self._definitions.get(call.method.partition(".")[0])
             known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
             raise Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
+        method, line = served
+        arrived_at = arrived_at or time.monotonic()
         if not call.id:
-            incoming: Incoming = Cast(call, method, self.cast_not_run)
+            incoming: Incoming = Cast(call, method, line, self.cast_not_run, arrived_at)
         elif call.idempotency_key is None:
             kind = Stream if method.is_stream else Transaction if method.is_exactly_once else Incoming
-            incoming = kind(call, method, answer)
+            incoming = kind(call, method, line, answer, arrived_at)
+        elif call.extra is None or not call.extra.message:
+            incoming = Idempotent(call, method, line, answer, arrived_at)
         else:
-            incoming = (Delivery if call.extra and call.extra.message else Idempotent)(call, method, answer)
+            line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
+            incoming = Delivery(call, method, line, answer, arrived_at, self._trials, self.facilities.deadlines)
+        incoming.is_late = is_late
         self._serve(incoming, eager)
         return incoming
+
+    def is_crowded(self, call: Call) -> bool:
+        """Return whether many invocations of a call's key wait for the next pass of the event loop."""
+        owned = self.owned.get((call.method.partition(".")[0], call.slot))
+        activation = None if owned is None else owned.activations.get(call.key)
+        return activation is not None and bool(activation.is_crowded)
 
     def _serve(self, incoming: Incoming, eager: bool = False) -> None:
         call = incoming.call
@@ -148,8 +174,24 @@ class Host:
                 raise self.moved_error(incoming)
             self._park(slot_id, incoming)
             return
-        activation = owned.activations.get(call.key) or self._activate(owned, call.key)
+        activation = owned.activations.get(call.key)
+        if activation is None:
+            if owned.is_adopted:
+                raise self.moved_error(incoming)
+            self._check_line(owned, incoming)
+            activation = self._activate(owned, call.key)
         activation.receive(incoming, eager)
+
+    def _check_line(self, owned: OwnedSlot, incoming: Incoming) -> None:
+        """Refuse a call for which the worker has no time before its key is activated for nothing."""
+        line, timeout = incoming.line, incoming.timeout
+        if line.pace and timeout:
+            now = time.monotonic()
+            seconds = timeout * FLOOD_SHARE if line.flood.limits(now, timeout) else timeout
+            if now + line.expected_wait(0) > incoming.arrived_at + seconds:
+                line.flood.add_refusal(now, incoming.arrived_at, timeout)
+                owned.definition.extensions.count("overloaded", owned.definition.name)
+                raise incoming.overloaded(owned.describe(incoming.call.key), line.bottleneck)
 
     def moved_error(self, incoming: Incoming) -> Moved:
         """Return the answer to a call for a slot that this worker does not serve."""
@@ -207,7 +249,7 @@ class Host:
 
     async def _forward(self, call: Call) -> None:
         try:
-            await self._caller.forward(call, self._methods[call.method])
+            await self._caller.forward(call, self._methods[call.method][0])
         except QuorateError as error:
             self._drop_cast(call, str(error))
         except asyncio.CancelledError:
@@ -224,22 +266,18 @@ class Host:
                 "dropped", definition, describe(definition, call.key, call.slot), method, reason
             )
 
-    # Reminders, messages and sweeps
+    # Work of the worker's own
 
-    async def _do_chore(self, chore: Chore) -> float | None:
-        owned, key, kind, name = chore
-        if kind == "reminder":
-            if not reminders.has_reminders(owned.definition):
-                return None  # it stays for a version of the app that handles it
-            return await reminders.deliver(name, functools.partial(self.invoke, owned, key))
-        with contextlib.closing(owned.open(key)) as state:
-            return await (self._outbox.deliver(state, name) if kind == "message" else sweep(state, kind, name))
+    async def _remind(self, chore: Chore) -> Verdict:
+        if chore.owned.is_adopted or not reminders.has_reminders(chore.owned.definition):
+            return Done()  # it stays for its own daemon, or for a version of the app that handles it
+        return await reminders.deliver(chore, functools.partial(self.invoke, chore.owned, chore.key), self._trials)
 
     def invoke(self, owned: OwnedSlot, key: bytes, invocation: Invocation) -> None:
         """Run an invocation of this worker's own in a key. Raises NotHappened."""
         if owned.closing or not self.is_alive():
             raise Moved(f"{owned.describe(key)} does not belong to this worker any more")
-        (owned.activations.get(key) or self._activate(owned, key)).receive(invocation)
+        (owned.activations.get(key) or self._activate(owned, key)).receive_own(invocation)
 
     # Activations
 
@@ -249,7 +287,7 @@ class Host:
 
     def _keep_active(self, owned: OwnedSlot) -> None:
         """Activate a singleton or daemon, unless a call has done so already or the slot is being handed over."""
-        if not owned.closing and not owned.activations:
+        if not (owned.closing or owned.activations or owned.is_adopted):
             self._activate(owned, b"")
 
     def _activate(self, owned: OwnedSlot, key: bytes) -> Activation:
@@ -273,12 +311,16 @@ class Host:
             ) from None
         self._provide(definition, component)
         activation = Activation(self.facilities, owned, key, component, self._on_activation_failed)
-        activation.begin(self._activation_limit, self._ending.get((owned.slot_id, key)))
+        activation.begin(self._activation_limits[name], self._ending.get((owned.slot_id, key)))
         owned.activations[key] = activation
         self.active[name] += 1
         if not definition.is_always_active:
             due = activation.used_at + definition.passivate
-            heapq.heappush(self._idle_checks[name], (due, next(self._order), weakref.ref(activation)))
+            checks = self._idle_checks[name]
+            heapq.heappush(checks, (due, next(self._order), weakref.ref(activation)))
+            if len(checks) > 2 * self.active[name] + EVICT_TRIES:  # most belong to instances that were replaced
+                checks[:] = [check for check in checks if (other := check[2]()) is not None and not other.ending]
+                heapq.heapify(checks)
         return activation
 
     def _deactivate(self, activation: Activation, reason: str, deadline: float | None = None) -> None:
@@ -393,11 +435,12 @@ class Host:
     def own(self, slot_id: SlotId, epoch: int) -> None:
         """Take over a slot that this worker has claimed."""
         definition = self._definitions[slot_id[0]]
-        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self._storage, self.agenda.written)
+        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self._storage, self.courier.written)
+        owned.is_adopted = slot_id in self.orphans
         self.on_slot_changed(slot_id)
         definition.extensions.count("slot_taken", definition.name)
         if definition.state == "store" or reminders.has_reminders(definition):
-            self.agenda.own(owned)
+            self.courier.agenda.own(owned)
         if definition.is_always_active:
             self._keep_active(owned)
         self._serve_again(self._parked.pop(slot_id, ()))
@@ -412,7 +455,7 @@ class Host:
         The result is done when the slot can be given up. Code that ignores its interruption does not hold it up.
         """
         owned.closing, owned.is_moving = True, reason == "moved"
-        self.agenda.disown(owned)
+        self.courier.disown(owned)
         deadline = time.monotonic() + seconds
         self._deactivate_all(owned, reason, deadline)
         if owned.activations:

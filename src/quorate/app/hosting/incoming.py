@@ -1,4 +1,4 @@
-"""Incoming calls as invocations: plain calls and reads, casts, streams, idempotent calls and messages."""
+"""Incoming calls as invocations: plain calls and reads, casts, streams and idempotent calls."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 import functools
 import math
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.hosting.capacity import Line
 from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.model.component import Component
 from quorate.app.model.context import CallId
@@ -19,18 +19,14 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import TooLarge
-from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
 from quorate.app.state.results import find_result, keep_result
-from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
 from quorate.errors import CallFailed, Indeterminate, InvalidArgument, LimitExceeded, QuorateError, RequestTimeout
 
-__all__ = ["Cast", "Delivery", "Idempotent", "Incoming", "Stream", "Transaction"]
+__all__ = ["Cast", "Idempotent", "Incoming", "Stream", "Transaction"]
 
-MESSAGE_SECONDS: Final = 30.0
-"""The time limit of a message whose method has none."""
 _NO_EXTRA: Final = Extra()
 
 
@@ -39,8 +35,9 @@ class Incoming(Invocation):
 
     __slots__ = ("call", "is_started", "method", "send")
 
-    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        Invocation.__init__(self, method.kind, method.name, method.timeout, time.monotonic() + call.seconds)
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        Invocation.__init__(self, method.kind, method.name, method.timeout, arrived_at + call.seconds)
+        self.line, self.arrived_at, self.timeout = line, arrived_at, call.seconds
         self.call = call
         self.method = method
         self.send = send
@@ -92,9 +89,11 @@ class Incoming(Invocation):
 class Cast(Incoming):
     """A call without a caller. ``not_run`` is called with the reason if it does not start here."""
 
-    def __init__(self, call: Call, method: Method, not_run: Callable[[Call, QuorateError], None]) -> None:
-        super().__init__(call, method, lambda message: None)
-        self.start_by = math.inf
+    def __init__(
+        self, call: Call, method: Method, line: Line, not_run: Callable[[Call, QuorateError], None], arrived_at: float
+    ) -> None:
+        super().__init__(call, method, line, lambda message: None, arrived_at)
+        self.start_by, self.timeout = math.inf, 0.0
         self.limit = call.seconds if self.limit is None else self.limit  # the caller's version may declare a cast
         self._not_run = not_run
 
@@ -108,8 +107,8 @@ class Cast(Incoming):
 class Stream(Incoming):
     """Sends as many values as the caller has asked for."""
 
-    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        super().__init__(call, method, send)
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        super().__init__(call, method, line, send, arrived_at)
         self.is_stream = True
         self._credits = CREDITS
         self._room: asyncio.Future[None] | None = None
@@ -153,8 +152,8 @@ class Transaction(Incoming):
 
     __slots__ = ()
 
-    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        Incoming.__init__(self, call, method, send)
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        Incoming.__init__(self, call, method, line, send, arrived_at)
         self.is_transaction = True
 
     async def run(self, component: Component[Any], state: StateView) -> Any:
@@ -223,7 +222,9 @@ class Transaction(Incoming):
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`. A refused commit is reported like a refused write in a plain call."""
         if isinstance(error, LimitExceeded):
+            is_full = not isinstance(error, TooLarge)
             error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
+            error._is_prevented = is_full
         super().answer(result, error)
 
 
@@ -232,12 +233,16 @@ class Idempotent(Transaction):
 
     __slots__ = ("extra", "id")
 
-    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        Transaction.__init__(self, call, method, send)
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        Incoming.__init__(self, call, method, line, send, arrived_at)
+        self.is_transaction = True
         assert call.idempotency_key is not None, "an idempotent call has a key"
         self.extra = extra = call.extra or _NO_EXTRA
         expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
-        self.id = self.call_id = CallId(*call.idempotency_key, expires, extra.digest)
+        self.id = self.call_id = CallId(
+            *call.idempotency_key, expires, extra.digest, None, extra.still_open, call.lowest_of_key,
+            extra.is_for_message,
+        )  # fmt: skip
 
     def _find_earlier(self, state: StateView) -> Awaitable[Any]:
         return find_result(state.key, self.id)
@@ -246,42 +251,3 @@ class Idempotent(Transaction):
         # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
         if changes or self.has_called or not self.id.number or "/" in self.id.caller:
             await keep_result(state.key, changes, self.id, result)
-
-
-@final
-class Delivery(Idempotent):
-    """A message from an outbox. Its result says whether it was skipped.
-
-    A sender delivers the messages of a pair one at a time, so the last sequence number identifies all duplicates.
-    """
-
-    def __init__(self, call: Call, method: Method, send: SendAnswer) -> None:
-        super().__init__(call, method, send)
-        self.kind = "message"
-        self.limit = self.limit or MESSAGE_SECONDS
-
-    def answer(self, result: Any, error: QuorateError | None) -> None:
-        """See :class:`Invocation`. A message that can never finish has failed, so that it is set aside in the end."""
-        if isinstance(error, TooLarge):
-            error = CallFailed(str(error), type="TooLarge", text=str(error))
-        elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
-            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
-        super().answer(result, error)
-
-    async def _find_earlier(self, state: StateView) -> bool | None:
-        entry = await state.key.get("received", self.extra.message[:PAIR_BYTES])
-        if entry is None or entry.value is None:
-            return None
-        last, sequence = msgspec.msgpack.decode(entry.value, type=Receipt), sequence_of(self.extra.message)
-        return None if sequence > last.sequence else last.is_skipped and sequence == last.sequence
-
-    async def _run_method(self, component: Component[Any], state: StateView) -> None:
-        if not self.extra.skip:
-            await super()._run_method(component, state)
-
-    def _encode(self, result: Any) -> bytes:
-        return msgspec.msgpack.encode(self.extra.skip)
-
-    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
-        receipt = Receipt(sequence_of(self.extra.message), self.extra.skip)
-        changes.add(Entry("received", self.extra.message[:PAIR_BYTES], msgspec.msgpack.encode(receipt)))

@@ -7,12 +7,13 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, final
 
+from quorate.app.hosting.capacity import Line
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import CallInfo, Finish, Proceed
 from quorate.app.model.functions import resolve
 from quorate.app.state.view import StateView
-from quorate.errors import QuorateError
+from quorate.errors import Overloaded, QuorateError
 
 __all__ = ["Invocation", "Refused", "Work"]
 
@@ -28,29 +29,37 @@ class Invocation(Context):
     """A call, read, cast, stream, message, reminder, timer or hook. Its activation decides when it runs."""
 
     __slots__ = (
-        "headers",
-        "info",
-        "is_answered",
-        "is_stream",
-        "is_transaction",
-        "kind",
-        "limit",
-        "observers",
-        "start_by",
-    )
+        "arrived_at", "busy_seconds", "headers", "info", "is_answered", "is_late", "is_prompt", "is_stream",
+        "is_transaction", "kind", "limit", "line", "observers", "resumed_at", "resumed_seconds", "start_by",
+        "started_at", "timeout",
+    )  # fmt: skip
+
+    line: Line
+    """Where it waits for the worker. The hooks of an activation have none."""
+    arrived_at: float
+    started_at: float
+    """In seconds of ``time.monotonic()``, like all other times here."""
+    busy_seconds: float
+    """How long it is expected to keep its key busy, and later how long it did."""
+    is_prompt: bool
+    """Whether it found its key idle and the worker ready. Then no estimate refuses it."""
 
     def __init__(self, kind: str, name: str, limit: float | None, start_by: float = math.inf) -> None:
         Context.__init__(self, name)  # every call passes here, and super() is slow before Python 3.12
         self.kind = kind
         self.start_by = start_by
-        """It is dropped if its turn has not come by then. In seconds of ``time.monotonic()``."""
+        """It is dropped if its turn has not come by then."""
+        self.timeout = 0.0
+        """How long its caller waits in all; 0 if it is never refused because of an estimate."""
+        self.resumed_at = self.resumed_seconds = 0.0
+        """When its task last resumed it, and how long it has run in such steps."""
         self.limit = limit
         """For how many seconds it may run. Without a limit of its own it is interrupted at ``start_by``."""
         self.headers: dict[str, str] | None = None
         self.info: CallInfo | None = None
         """Set if the app has middleware."""
         self.observers: Sequence[Finish] = ()
-        self.is_stream = self.is_transaction = self.is_answered = False
+        self.is_stream = self.is_transaction = self.is_answered = self.is_late = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """Run the code."""
@@ -75,6 +84,10 @@ class Invocation(Context):
     def fail(self, error: QuorateError) -> None:
         """Answer with an error, unless the invocation has been answered."""
         self.end(None, error)
+
+    def overloaded(self, key: object, reason: str) -> Overloaded:
+        """Return the error for not starting the invocation."""
+        return Overloaded(f"{key}: {self.name}() was not started, because it could not finish in time: {reason}")
 
     def around(self, proceed: Proceed) -> Awaitable[Any]:
         """Run the user's code inside the app's middleware."""

@@ -6,6 +6,7 @@ overwrite the change in ``on_deactivate``, and a key that cannot be activated be
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -15,8 +16,9 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.hosting.agenda import Chore
+from quorate.app.hosting.chores import Chore
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.outbox import receiver_of
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import Entries, Keys, Load, Measure, ParseKey, Request, Scan, Settle, Write
 from quorate.app.hosting.traffic import Meter, Traffic
@@ -81,7 +83,7 @@ class Maintenance:
                 return Traffic(self._meter.report(), self._host.active)
             case Settle(address, name):
                 owned = self._owned(address)
-                async with self._host.agenda.hold(Chore.of(owned, address.key, "message", name), start_by):
+                async with self._host.courier.hold(Chore.of(owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
             case Write(address):
                 owned = self._owned(address)
@@ -124,22 +126,36 @@ class Maintenance:
             self._host.facilities.problems.remove(owned, request.address.key, "on_activate")
             _log.warning("an operator has changed the state of %s", state.shown)
 
-    async def _settle(self, owned: OwnedSlot, request: Settle) -> bool:
+    async def _settle(self, owned: OwnedSlot, request: Settle) -> int:
         with self._open(owned, request.address) as state:
-            entry = await state.get("failed", request.name) or await state.get("message", request.name)
-            if entry is None or entry.value is None:
-                return False
-            message, changes = msgspec.msgpack.decode(entry.value, type=StoredMessage), Changes()
-            if entry.kind == "failed":
-                changes.add(Entry("failed", entry.name, None))
-                if request.action == "retry":  # under a new number, because the receiver has skipped the old one
-                    changes.messages.append(msgspec.structs.replace(message, failures=0, error=""))
-            elif request.action == "drop":
-                changes.remove_message(entry.name)
-            if changes:  # a waiting message is retried anyway when its lane is released
-                await state.commit(changes)
-            _log.warning("an operator has asked to %s the message %s of %s", request.action, message.id, state.shown)
-            return True
+            names, count, step = (request.name, *request.more), 0, max(self._store.entries_max // 2, 1)
+            for start in range(0, len(names), step):
+                finding = (_find_message(state, name) for name in names[start : start + step])
+                entries = [entry for entry in await asyncio.gather(*finding) if entry is not None]
+                if not entries:
+                    continue
+                changes = Changes()
+                for entry in entries:
+                    message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
+                    if entry.kind == "failed":
+                        changes.add(Entry("failed", entry.name, None))
+                        if request.action == "retry":  # under a new number: the receiver has skipped the old one
+                            changes.messages.append(msgspec.structs.replace(message, failures=0, error=""))
+                    elif request.action == "drop":
+                        changes.remove_message(entry.name)
+                if changes:  # a waiting message is tried anyway when its pair is released
+                    await state.commit(changes)
+                count += len(entries)
+                outbox = self._host.outbox
+                ids = f"the message {message.id}" if len(entries) == 1 else f"{len(entries)} messages"
+                action = outbox.action(outbox.locate(receiver_of(entries[0])))
+                self._host.facilities.problems.remove(owned, request.address.key, action)
+                _log.warning("an operator has asked to %s %s of %s", request.action, ids, state.shown)
+            return count
+
+
+async def _find_message(state: KeyState, name: bytes) -> Entry | None:
+    return await state.get("failed", name) or await state.get("message", name)
 
 
 def _decode(data: bytes) -> Request:

@@ -1,14 +1,16 @@
 """Delivers the messages that keys have stored with ``self.send()``.
 
-The messages from one key to another are sent one at a time, and each is deleted after its receiver has committed it. A
-crash in between sends it again, and the receiver recognizes its sequence number.
+The next messages from one key to another travel together, and each names the one before it, so the receiver keeps
+their order. A message is deleted after its receiver has committed it. A crash in between sends it again, and the
+receiver recognizes its sequence number.
 
-A message whose method keeps raising is set aside. An earlier attempt may still be on its way then, so the receiver is
+A message whose method keeps failing is set aside. An earlier attempt may still be on its way then, so the receiver is
 first told to skip the number. An operator can therefore retry the message without its taking effect twice.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
 from typing import Any, Final, final
@@ -17,27 +19,42 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.reference import target_of
-from quorate.app.hosting.incoming import MESSAGE_SECONDS
+from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
+from quorate.app.hosting.delivery import MESSAGE_SECONDS
 from quorate.app.hosting.problems import Problems
-from quorate.app.model.definition import Definition
-from quorate.app.model.exceptions import is_outage
-from quorate.app.model.slots import place_of
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.methods import Method
+from quorate.app.model.retry import Retry, backoff
+from quorate.app.model.slots import Claim, place_of
+from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
-from quorate.app.state.messages import StoredMessage
-from quorate.app.state.store import Entry
+from quorate.app.state.messages import StoredMessage, sequence_of
+from quorate.app.state.store import Address, Entry
 from quorate.app.transport.wire import Call, Extra
 from quorate.client.keys import prefix_end
-from quorate.errors import CallFailed, ConfigError, InvalidArgument, QuorateError, Unsupported
+from quorate.errors import (
+    CallFailed,
+    ConfigError,
+    Indeterminate,
+    InvalidArgument,
+    Moved,
+    Overloaded,
+    QuorateError,
+    Unreachable,
+)
 
-__all__ = ["Outbox", "new_message"]
+__all__ = ["Outbox", "new_message", "receiver_of"]
 
-ATTEMPTS_MAX: Final = 10
-"""How often the method of a message may raise before the message is set aside."""
-WAIT_SECONDS: Final = 10.0
+RETRY: Final = Retry()
+"""The policy of a method that declares none."""
+WAIT_SECONDS: Final = 30.0
 """How long an attempt waits for its answer beyond the time limit of the method."""
-PAGE_MESSAGES: Final = 64
+BATCH_MESSAGES: Final = 64
+BATCH_BYTES: Final = 1 << 20
 ERROR_MAX: Final = 500
+
+_decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
 
 
 def new_message(
@@ -63,60 +80,165 @@ def new_message(
     )  # fmt: skip
 
 
+def receiver_of(entry: Entry) -> Address:
+    """Return the receiver of a stored message. Only a daemon has its slot yet; see :meth:`Outbox.locate`."""
+    message = _decode(entry.value or b"")
+    return Address(message.component, message.place, message.key)
+
+
 @final
 class Outbox:
     """Sends the stored messages of this worker's keys."""
 
-    def __init__(self, definitions: Mapping[str, Definition], caller: Caller, problems: Problems) -> None:
+    def __init__(self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems) -> None:
         self._definitions = definitions
+        self._table = table
         self._caller = caller
         self._problems = problems
+        self._lost_at: dict[str, float] = {}
+        """When a worker of each component last vanished during a delivery."""
 
-    async def deliver(self, state: KeyState, pair: bytes) -> float | None:
-        """Deliver the next messages of a pair. Returns the time for more, if there are any. Raises if one fails."""
+    def locate(self, receiver: Address) -> Address:
+        """Return a receiver with its slot."""
+        if receiver.slot != "":
+            return receiver
+        definition = self._definitions.get(receiver.component)
+        return Address(receiver.component, 0 if definition is None else definition.slot_of(receiver.key), receiver.key)
+
+    def action(self, receiver: Address) -> str:
+        """Return what ``quorate app status`` calls the messages to a receiver."""
+        definition = self._definitions.get(receiver.component)
+        shown = receiver.component if definition is None else describe(definition, receiver.key, receiver.slot)
+        return f"send to {shown}"
+
+    async def route(self, chore: Chore, *, is_urgent: bool) -> Verdict:
+        """Find out where a pair goes, without loading its sender. ``is_urgent`` ignores the pause after a failure."""
+        storage = chore.owned.state.storage
+        sender = Address(*chore.owned.slot_id, chore.key)
+        entries = await storage.read(storage.store.scan(sender, "message", chore.name, prefix_end(chore.name), 1))
+        if not entries:
+            return Done()
+        if (due := entries[0].due or 0.0) > storage.clock.now() and not is_urgent:
+            return Later(due)
+        message = _decode(entries[0].value or b"")
+        receiver = self.locate(receiver_of(entries[0]))
+        owner = self._find_owner(receiver, message.method)
+        return owner if isinstance(owner, Absent) else Routed(receiver, message.failures > 0)
+
+    def _find_owner(self, receiver: Address, method: str) -> Claim | Absent:
+        component, slot = receiver.component, receiver.slot
+        definition, claim = self._definitions.get(component), self._table.claim(component, slot)
+        worker = None if claim is None else self._table.workers.get(claim.worker)
+        offer = None if worker is None else worker.offers.get(component)
+        if definition is None or method not in definition.methods:
+            reason = f"the sender's worker does not have {component}.{method}(): run a version of the app that has it"
+        elif claim is None or worker is None or (isinstance(slot, str) and slot not in (worker.name, worker.node)):
+            place = f" on {slot}" if isinstance(slot, str) else ""
+            reason = f"no worker hosts {component}{place}: start one, or drop the messages with `quorate app messages`"
+        elif worker.format < FORMAT:
+            reason = f"messages need Quorate 0.2 in all workers: upgrade or stop {worker.name}"
+        elif offer is None or method not in offer.methods:
+            reason = f"the worker {worker.name} does not have {component}.{method}(): upgrade or stop it"
+        else:
+            return claim
+        return Absent((component, slot), method, reason)
+
+    async def deliver(self, state: KeyState, chore: Chore, count: int, *, is_urgent: bool) -> Verdict:
+        """Deliver up to ``count`` messages of a pair. Raises if the sender's store fails."""
         storage = state.slot.storage
-        limit = min(PAGE_MESSAGES, storage.store.entries_max - 2)
-        entries = await state.scan("message", pair, prefix_end(pair), limit)
-        changes, failure, has_more = Changes(), None, len(entries) == limit
-        for entry in entries:
-            message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
-            try:
-                is_skipped = await self._send(entry.name, message, storage.clock.now())
-            except QuorateError as error:
-                failure = error
-                if _is_caused_by_message(error):
-                    value = _count_failure(message, error, storage.store.value_max)
-                    changes.add(msgspec.structs.replace(entry, value=value))
+        count = min(count, BATCH_MESSAGES, storage.store.entries_max - 2)
+        entries = await state.scan("message", chore.name, prefix_end(chore.name), count + 1)
+        if not entries:
+            return Done()
+        now = storage.clock.now()
+        if (due := entries[0].due or 0.0) > now and not is_urgent:
+            return Later(due)
+        messages = [_decode(entry.value or b"") for entry in entries[:count]]
+        receiver = self.locate(Address(messages[0].component, messages[0].place, messages[0].key))
+        owner = self._find_owner(receiver, messages[0].method)
+        if isinstance(owner, Absent):
+            return owner
+        calls = self._prepare(receiver, owner, entries, messages, chore.owned.since, now)
+        try:
+            outcomes = await self._caller.send_once(owner, calls)
+        except QuorateError as error:
+            outcomes = [error]
+        changes = Changes()
+        verdict: Verdict = Done(len(outcomes) < len(entries))
+        for entry, message, outcome in zip(entries, messages, outcomes, strict=False):
+            if isinstance(outcome, QuorateError):
+                verdict = self._judge(state, changes, entry, message, outcome, owner)
                 break
             changes.remove_message(entry.name)
-            if is_skipped:
+            if msgspec.msgpack.decode(outcome, type=bool):  # the receiver has skipped it, and refuses those behind it
                 changes.add(Entry("failed", entry.name, entry.value))
-                sender, target = self._definitions[state.address.component], f"{message.component}.{message.method}"
+                sender, target = chore.owned.definition, f"{message.component}.{message.method}"
                 self._problems.count("set aside", sender, state.shown, target, message.error)
-                has_more = True
-                break  # commit first: the next message makes the receiver forget that it skipped this one
+                verdict = Done(True)
+                break
         if changes:
             await state.commit(changes)
-        if failure is not None:
-            raise failure
-        return storage.clock.now() if has_more else None
+        return verdict
 
-    async def _send(self, name: bytes, message: StoredMessage, now: float) -> bool:
-        """Send a message, and return whether its receiver has skipped it."""
-        definition = self._definitions.get(message.component)
-        method = None if definition is None else definition.methods.get(message.method)
-        if definition is None or method is None:
-            raise Unsupported(
-                f"a message waits for {message.component}.{message.method}(), which this worker does not have: run a "
-                "version of the app that has it"
+    def _prepare(
+        self, receiver: Address, owner: Claim, entries: list[Entry], messages: list[StoredMessage], since: float,
+        now: float,
+    ) -> list[Call]:  # fmt: skip
+        """Return the calls for those of the first messages that can travel together."""
+        definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
+        keeps_order = self._table.workers[owner.worker].orders_messages
+        calls: list[Call] = []
+        extras: list[Extra] = []
+        after = size = 0
+        for entry, message in zip(entries, messages, strict=False):
+            method = definition.methods.get(message.method)
+            size += len(message.arguments)
+            if method is None or (calls and not (keeps_order and size <= BATCH_BYTES and not message.failures)):
+                break
+            definition.extensions.late("message", definition.name, now - message.sent_at)
+            attempts = _policy(method).attempts
+            skip = attempts is not None and message.failures >= attempts
+            extra = Extra(message.headers, method.retention, b"", entry.name, skip, after)
+            if message.sent_at < since or message.sent_at <= lost_at:
+                extras.append(extra)
+            seconds = (method.timeout or MESSAGE_SECONDS) + WAIT_SECONDS
+            key = (message.id, 0, 0)
+            calls.append(
+                Call(0, method.path, message.key, receiver.slot, 0, seconds, message.arguments, (), key, extra)
             )
-        definition.extensions.late("message", definition.name, now - message.sent_at)
-        seconds = (method.timeout or MESSAGE_SECONDS) + WAIT_SECONDS
-        slot = message.place or definition.slot_of(message.key)
-        extra = Extra(message.headers, method.retention, b"", name, skip=message.failures >= ATTEMPTS_MAX)
-        call = Call(0, method.path, message.key, slot, 0, seconds, message.arguments, (), (message.id, 0, 0), extra)
-        reference = self._caller.reference(definition, message.key, slot, seconds)
-        return msgspec.msgpack.decode(await self._caller.send(reference, method, call), type=bool)
+            after = sequence_of(entry.name)
+            if message.failures:  # it will probably fail again, and the others would be sent in vain
+                break
+        for number, extra in enumerate(reversed(extras), 1):
+            extra.inherited = number
+        return calls
+
+    def _judge(
+        self, state: KeyState, changes: Changes, entry: Entry, message: StoredMessage, error: QuorateError, owner: Claim
+    ) -> Verdict:
+        """Return the verdict on an attempt that has ended with an error, and add its count to the changes."""
+        storage = state.slot.storage
+        now = storage.clock.now()
+        if isinstance(error, Indeterminate) or (isinstance(error, Moved) and not changes):
+            self._lost_at[message.component] = now
+        if isinstance(error, CallFailed):
+            if not error._has_run or error._is_prevented:
+                return Prevented(error, None if error._has_run else owner)
+        elif not isinstance(error, InvalidArgument):
+            if changes:  # the receiver makes progress, and the message may only have arrived out of order
+                return Done(True)
+            return Prevented(
+                error, owner if isinstance(error, (Indeterminate, Moved, Overloaded, Unreachable)) else None
+            )
+        policy, failures = _policy(self._definitions[message.component].methods[message.method]), message.failures + 1
+        retry_at = now if failures == policy.attempts else now + backoff(failures, policy.pause, policy.pause_max)
+        changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))
+        kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
+        return Failed(f"{message.method}(): {kind}: {text}", failures, retry_at)
+
+
+def _policy(method: Method) -> Retry:
+    return method.retry or RETRY
 
 
 def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:
@@ -124,11 +246,3 @@ def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) 
     message = msgspec.structs.replace(message, failures=message.failures + 1, error=str(error)[:ERROR_MAX])
     data = msgspec.msgpack.encode(message)
     return data if len(data) <= bytes_max else msgspec.msgpack.encode(msgspec.structs.replace(message, error=""))
-
-
-def _is_caused_by_message(error: QuorateError) -> bool:
-    """Return whether a failure counts as an attempt. Outages, a full store and an unfinished upgrade do not."""
-    if isinstance(error, CallFailed):
-        needs_operator = error.original.type in ("AccessDenied", "LimitExceeded", "Unsupported")
-        return error._has_run and not is_outage(error) and not needs_operator
-    return isinstance(error, InvalidArgument)

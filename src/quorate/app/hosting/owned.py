@@ -24,9 +24,11 @@ class OwnedSlot:
         "closing",
         "definition",
         "epoch",
+        "is_adopted",
         "is_moving",
         "nested_from",
         "running_jobs",
+        "since",
         "slot_id",
         "state",
     )
@@ -43,6 +45,9 @@ class OwnedSlot:
         self.slot_id: SlotId = (definition.name, slot)
         self.epoch = epoch
         self.state = SlotState(storage, self.slot_id, epoch, functools.partial(written, self))
+        self.since = storage.clock.now()
+        self.is_adopted = False
+        """Whether it is the slot of a daemon that is gone, which this worker owns only to empty its outbox."""
         self.closing = False
         self.nested_from = math.inf
         """While the slot is closing, it still serves calls that are nested at least this deeply."""

@@ -10,19 +10,41 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Final
 
+import msgspec
+
+from quorate.app.hosting.chores import Chore, Done, Failed, Later, Verdict
 from quorate.app.hosting.invocation import Work
+from quorate.app.hosting.trials import Trials, next_step, worker_lost
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve
+from quorate.app.model.retry import backoff
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.errors import ConfigError, InvalidArgument
+from quorate.errors import ConfigError, InvalidArgument, QuorateError
 
 __all__ = ["deliver", "due_time", "encode_name", "has_reminders"]
 
 NAME_MAX: Final = 100
 """The longest name, in characters."""
 LIMIT_SECONDS: Final = 30.0
+DEATH_PAUSE_SECONDS: Final = 10.0
+DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
+"""A reminder is never given up, so one that kills its worker has to become rare."""
+TRIAL: Final = b"trial/"
+MARK_SECONDS: Final = 86_400.0
+"""The mark of a trial is stored like a result, which workers of every version delete when it expires."""
+
+
+class _Mark(msgspec.Struct, array_like=True, frozen=True):
+    due: float | None
+    epoch: int = 0
+    is_alone: bool = False
+    deaths: int = 0
+    retry_at: float = 0.0
 
 
 def has_reminders(definition: Definition) -> bool:
@@ -51,12 +73,13 @@ def encode_name(name: str) -> bytes:
     raise InvalidArgument(f"invalid name of a reminder {name!r}: expected text of 1 to {NAME_MAX} characters")
 
 
-async def deliver(name: bytes, invoke: Callable[[Work], None]) -> float | None:
-    """Deliver a reminder in its key's turn. Returns its time instead if it has been replaced by a later one."""
-    later: float | None = None
+async def deliver(chore: Chore, invoke: Callable[[Work], None], trials: Trials) -> Verdict:
+    """Deliver a reminder in its key's turn."""
+    name = chore.name
+    verdict: Verdict = Done()
 
     async def run(work: Work, component: Component[Any], state: StateView) -> None:
-        nonlocal later
+        nonlocal verdict
         await state.key.load()
         if state.key.latest.has_bundle:
             await state.key.unbundle()
@@ -64,17 +87,58 @@ async def deliver(name: bytes, invoke: Callable[[Work], None]) -> float | None:
         if entry is None or entry.due is None:
             return
         if entry.due > now:
-            later = entry.due
+            verdict = Later(entry.due)
             return
-        work.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
-        state.reminding = name
-        await work.around(lambda: resolve(component.on_reminder(name.decode())))
-        if state.reminding == name:
-            await state.set_reminder(name, None)
+        async with contextlib.AsyncExitStack() as stack:
+            if entry.due < chore.owned.since and (stop := await _begin_trial(state.key, entry, trials, stack)):
+                verdict = stop
+                return
+            work.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
+            state.reminding = name
+            await work.around(lambda: resolve(component.on_reminder(name.decode())))
+            if state.reminding == name:
+                await state.set_reminder(name, None)
 
     work = Work("reminder", "on_reminder", LIMIT_SECONDS, run)
     invoke(work)
     error = await work.outcome
     if error is not None:
         raise error
-    return later
+    return verdict
+
+
+async def _begin_trial(
+    key: KeyState, reminder: Entry, trials: Trials, stack: contextlib.AsyncExitStack
+) -> Failed | None:
+    """Mark a reminder that this worker has inherited; see ``trials.py``. Returns the verdict if it must not run now."""
+    name, epoch, now = TRIAL + reminder.name, key.slot.epoch, key.slot.storage.clock.now()
+
+    async def store(mark: _Mark | None) -> None:
+        value = None if mark is None else msgspec.msgpack.encode(mark)
+        changes = Changes(Entry("result", name, value, None if mark is None else now + MARK_SECONDS))
+        changes.may_use_reserve = True
+        await key.commit(changes)
+
+    async def remove_mark(kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not GeneratorExit and trials.is_alive():  # the worker has survived the attempt
+            with contextlib.suppress(QuorateError):
+                await store(None)
+
+    entry = await key.get("result", name)
+    mark = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_Mark)
+    if mark is None or mark.due != reminder.due:
+        mark = _Mark(reminder.due)
+    step = next_step(mark.epoch, mark.is_alone, epoch)
+    if step == "fail":
+        pause = backoff(mark.deaths + 1, DEATH_PAUSE_SECONDS, DEATH_PAUSE_SECONDS_MAX)
+        mark = _Mark(mark.due, mark.epoch, False, mark.deaths + 1, now + pause)
+        await store(mark)
+    if mark.retry_at > now:
+        error = worker_lost(key.shown)
+        return Failed(f"{error.type}: {error.text}", mark.deaths, mark.retry_at)
+    if step == "run alone":
+        await trials.enter()
+        stack.callback(trials.leave)
+    stack.push_async_exit(remove_mark)
+    await store(_Mark(mark.due, epoch, step == "run alone", mark.deaths))
+    return None

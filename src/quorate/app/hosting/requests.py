@@ -79,11 +79,15 @@ class Write(msgspec.Struct, tag=True):
 
 
 class Settle(msgspec.Struct, tag=True):
-    """Retry or drop a message of a sender, whether it waits or was set aside. Returns whether it was still there."""
+    """Retry or drop a message of a sender, whether it waits or was set aside, and ``more`` of the same pair.
+
+    Returns how many were still there. Workers before Quorate 0.3 ignore ``more``, and return a bool.
+    """
 
     address: Address
     name: bytes
     action: Literal["retry", "drop"]
+    more: tuple[bytes, ...] = ()
 
 
 Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Write | Settle

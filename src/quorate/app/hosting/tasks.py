@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sys
+import time
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Coroutine, Generator
 from operator import attrgetter
-from typing import Any, Final, final
+from typing import Any, Final, Protocol, final
 
 from quorate.app.model.context import current
 from quorate.app.model.headers import current_headers
@@ -22,6 +23,13 @@ from quorate.app.model.headers import current_headers
 __all__ = ["Tasks"]
 
 _ENDED: Final = object()
+
+
+class Steps(Protocol):
+    """Where the steps of a coroutine after its first one are timed."""
+
+    resumed_at: float
+    resumed_seconds: float
 
 
 class _Wrapper(Coroutine[Any, Any, Any]):
@@ -85,6 +93,8 @@ class _TaskFactory:
 class _Spare(_Wrapper):
     """The coroutine of a spare task: it idles until it adopts one that has made its first step."""
 
+    _steps: Steps
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.coroutine = None
         self.context: contextvars.Context | None = None
@@ -92,14 +102,18 @@ class _Spare(_Wrapper):
         self._first: tuple[Any, ...] = ()
         self.task = asyncio.Task(self, loop=loop, name="quorate.app invocation")
 
-    def adopt(self, awaited: Any, context: contextvars.Context) -> None:
-        self.context, self._first = context, (awaited,)
+    def adopt(self, awaited: Any, context: contextvars.Context, steps: Steps) -> None:
+        self.context, self._first, self._steps = context, (awaited,), steps
         if not self.idle.done():
             self.idle.set_result(None)
 
     def send(self, value: Any) -> Any:
         if self.context is not None and not self._first:
-            return self.context.run(self.coroutine.send, value)
+            steps = self._steps
+            steps.resumed_at = time.monotonic()
+            awaited = self.context.run(self.coroutine.send, value)
+            steps.resumed_seconds += time.monotonic() - steps.resumed_at
+            return awaited
         (awaited,), self._first = self._first or (self.idle,), ()
         if asyncio.isfuture(awaited):
             awaited._asyncio_future_blocking = True  # as Future.__await__ sets it; another task may have reset it
@@ -111,7 +125,7 @@ class _Spare(_Wrapper):
             raise error
         if self._first and asyncio.isfuture(self._first[0]) and self._first[0].cancel():  # as Task.cancel() does
             return self.send(None)
-        self._first = ()
+        self._first, self._steps.resumed_at = (), time.monotonic()
         try:
             return self.context.run(self.coroutine.throw, error)
         finally:
@@ -132,7 +146,7 @@ class Tasks:
         self._spare: _Spare | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def start_now(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    def start_now(self, coroutine: Coroutine[Any, Any, None], steps: Steps) -> asyncio.Task[None] | None:
         """Run the first step of a coroutine. Returns its task, or None if it has ended. No task may be running."""
         spare = self._spare
         if spare is None or spare.idle.done():
@@ -149,7 +163,7 @@ class Tasks:
             if sys.getrefcount(task) != references:  # the code has kept its task, and might cancel it later
                 spare.idle.cancel()
             return None
-        spare.adopt(awaited, context)
+        spare.adopt(awaited, context, steps)
         self._spare = None
         del spare.task  # no reference cycle is left for the garbage collector
         return task

@@ -10,7 +10,7 @@ from quorate.app.hosting.invocation import Work
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.turns import Turns
 from quorate.app.model.functions import resolve
-from quorate.errors import Overloaded, QuorateError
+from quorate.errors import QuorateError
 
 __all__ = ["Timer"]
 
@@ -45,10 +45,7 @@ class Timer:
     def _ring(self) -> None:
         work = Work("timer", self.name, LIMIT_SECONDS, self._run)
         work.outcome.add_done_callback(self._ended)
-        try:
-            self._turns.receive(work)
-        except Overloaded as error:
-            work.fail(error)
+        self._turns.receive_own(work)
 
     async def _run(self, work: Work, *_: object) -> None:
         if not self.is_cancelled:

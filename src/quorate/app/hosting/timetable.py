@@ -33,14 +33,18 @@ class Timetable(Generic[T]):
     def __len__(self) -> int:
         return len(self._rows)
 
+    def __contains__(self, item: T) -> bool:
+        return item in self._rows
+
     @property
     def next_time(self) -> float:
         """The earliest time."""
         return self._sorted[0][0] if self._rows else math.inf
 
-    def count_due(self, now: float) -> int:
-        """Return how many items are due."""
-        return int(self._sorted.bisect((now, math.inf)))
+    @property
+    def last_time(self) -> float:
+        """The latest time."""
+        return self._sorted[-1][0] if self._rows else -math.inf
 
     def add(self, item: T, due: float) -> None:
         """Add an item. If it is there already, the earlier time counts."""

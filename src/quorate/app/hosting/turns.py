@@ -8,17 +8,23 @@
 Invocations start in the order of their arrival. A call runs alone, reads run beside reads, and streams beside anything.
 An interrupted invocation is answered at once, but the key stays busy until its code has ended. Every invocation that
 starts passes through :meth:`Turns._run`, which nothing can skip or leave early.
+
+An invocation waits first for its key, and then in a line of ``capacity.py`` for the worker. A call that cannot finish
+in time does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.app.hosting.admission import FLOOD_SHARE, Flood
+from quorate.app.hosting.capacity import THREADS, TICK_SECONDS, Capacity, Line
 from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.hosting.problems import Problems
 from quorate.app.hosting.tasks import Tasks
@@ -30,10 +36,23 @@ from quorate.app.state.view import StateView
 from quorate.app.transport.deadlines import Deadlines
 from quorate.errors import CallCycle, Overloaded, QuorateError, Rejected, RequestTimeout, Unreachable
 
-__all__ = ["Facilities", "Turns"]
+__all__ = ["QUEUE_MAX", "Facilities", "Turns"]
 
 QUEUE_MAX: Final = 1000
-"""The most invocations that wait for one key, and the most answers that wait for its commits."""
+"""A key takes no cast while this many invocations wait for it. The same bounds its messages and uncommitted calls."""
+CALLS_MAX: Final = 10_000
+"""A key takes no call while this many invocations wait for it."""
+COMMITS_MAX: Final = 3
+"""A pipelined key starts nothing while it has this many commits: one in flight, a full one, and the next."""
+MARGIN_SECONDS: Final = 0.05
+MARGIN_SHARE: Final = 0.1
+"""The answer needs time to reach the caller. The smaller of these two is kept free for that."""
+REVIEW_SECONDS: Final = 0.1
+LONG_QUEUE: Final = 8
+"""A queue of more than this many calls is checked at that interval, because estimates change."""
+MESSAGE_SHARE: Final = 0.25
+MESSAGE_CREDIT_SECONDS: Final = 0.1
+"""While calls wait, messages get this part of the time that the calls take, and may save up this much."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,14 +63,16 @@ class Facilities:
     tasks: Tasks
     deadlines: Deadlines
     problems: Problems
+    capacity: Capacity = field(default_factory=Capacity)
 
 
 class Turns:
     """The invocations of one instance."""
 
     __slots__ = (
-        "_chain", "_extensions", "_idle", "_running", "_streams", "_uncommitted", "component", "facilities", "is_open",
-        "state", "used_at", "waiting",
+        "_chain", "_extensions", "_flood", "_idle", "_line", "_longest", "_message_debt", "_queued_seconds",
+        "_review_at", "_running", "_streams", "_timer", "_uncommitted", "component", "facilities", "is_open",
+        "messages", "state", "used_at", "waiting",
     )  # fmt: skip
 
     def __init__(self, facilities: Facilities, component: Component[Any], state: StateView) -> None:
@@ -62,6 +83,18 @@ class Turns:
         """Whether waiting invocations may start."""
         self.used_at = time.monotonic()
         self.waiting: list[Invocation] = []  # there are many instances, and an empty list is smaller than a deque
+        self.messages: list[Invocation] | None = None
+        """Those that wait. Calls overtake them once they have had their share."""
+        self._message_debt = 0.0
+        self._line: Line | None = None
+        """The line in which this key waits for the worker."""
+        self._queued_seconds = 0.0
+        """How long the waiting invocations are expected to keep the key busy."""
+        self._longest = 0.0
+        """The longest recent invocation. It caps the estimates of methods, which may stem from other, slower keys."""
+        self._flood: Flood | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._review_at = math.inf
         self._running: list[Invocation] = []
         self._streams: dict[Invocation, None] = {}
         self._uncommitted = 0
@@ -75,7 +108,19 @@ class Turns:
     @property
     def is_busy(self) -> bool:
         """Whether an invocation runs or waits."""
-        return bool(self._running or self.waiting or self._streams or self._uncommitted or not self.is_open)
+        return bool(self._running or self.has_waiting or self._streams or self._uncommitted or not self.is_open)
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether an invocation waits."""
+        return bool(self.waiting or self.messages)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether many invocations wait only because the slice of the event loop is used up."""
+        if 2 * len(self.waiting) < QUEUE_MAX or not (queue := self._next_queue()):
+            return False
+        return not queue[0].line.is_limited or queue[0].line.has_room()
 
     def running(self) -> list[Invocation]:
         """Return the calls, reads, reminders and timers that are running."""
@@ -86,23 +131,142 @@ class Turns:
     def receive(self, invocation: Invocation, eager: bool = False) -> None:
         """Run an invocation in its turn. With ``eager`` that may be at once, so no task may be running.
 
-        Raises Overloaded if too many wait.
+        Raises Overloaded if it cannot finish in time, or if too many wait.
         """
-        is_free = eager and self.is_open and not (self._running or self.waiting)
-        if is_free and (not self._uncommitted or self._may_start(invocation)):
+        line = invocation.line
+        is_prompt = (
+            self.is_open
+            and not (self._running or self.waiting or self.messages or invocation.is_late)
+            and not (line.keys or line.capacity.is_full or (line.is_limited and not line.has_room()))
+            and (not self._uncommitted or self._may_start(invocation))
+        )
+        if is_prompt and eager:
             self._start(invocation)
             return
-        if len(self.waiting) >= QUEUE_MAX:
-            self.waiting = [waiting for waiting in self.waiting if self._is_wanted(waiting)]
-        if len(self.waiting) >= QUEUE_MAX:
-            self._extensions.count("overloaded", self.state.definition.name)
-            raise Overloaded(f"{QUEUE_MAX} calls wait for {self} already; send fewer at a time, or use more keys")
-        self.waiting.append(invocation)
+        invocation.is_prompt, invocation.busy_seconds = is_prompt, 0.0
+        if not is_prompt:
+            self._admit(invocation)
+        if invocation.kind == "message":
+            queue = self.messages = self.messages or []
+        else:
+            queue = self.waiting
+        queue.append(invocation)
         if invocation.chain and MAYBE + self._chain[0] in invocation.chain:
             seconds = (invocation.start_by - time.monotonic()) / 2
             self.facilities.tasks.loop.call_later(seconds, self._refuse_cycle, invocation, list(self._running))
-        if len(self.waiting) == 1:
+        if self._line is not None:
+            self._line.join(self, len(self.waiting))
+        elif len(queue) == 1:
             self.wake()
+
+    def receive_own(self, work: Invocation) -> None:
+        """Run a reminder, a timer or the step of a job in its turn. A key has few of them, so none is refused."""
+        work.line = self.facilities.capacity.line(self.state.definition.name, "", work.kind)
+        work.arrived_at = time.monotonic()
+        self.receive(work)
+
+    def _admit(self, invocation: Invocation) -> None:
+        kind, line, ahead = invocation.kind, invocation.line, len(self.waiting)
+        if kind == "message":
+            self._check_length(len(self.messages or ()), QUEUE_MAX)
+            self._review_by(invocation.start_by)
+            return
+        if ahead >= QUEUE_MAX and (kind == "cast" or invocation.timeout):
+            self._check_length(ahead, CALLS_MAX if invocation.timeout else QUEUE_MAX)
+        if invocation.timeout:
+            now = time.monotonic()
+            latest = self._latest_start(invocation, now)
+            if now + max(self._queued_seconds, line.pace and line.expected_wait(ahead)) > latest:
+                raise self._overloaded(invocation, now)
+            if ahead >= LONG_QUEUE:
+                latest = min(latest, now + REVIEW_SECONDS)
+            self._review_by(min(latest, invocation.arrived_at + invocation.timeout * FLOOD_SHARE))
+        if line.durations.busy and not invocation.is_read:  # reads overlap
+            invocation.busy_seconds = min(line.durations.busy, self._longest)
+            self._queued_seconds += invocation.busy_seconds
+
+    def _check_length(self, length: int, limit: int) -> None:
+        if length >= limit:
+            self._extensions.count("overloaded", self.state.definition.name)
+            raise Overloaded(f"{limit} calls wait for {self} already; send fewer at a time, or use more keys")
+
+    def _latest_start(self, call: Invocation, now: float) -> float:
+        """Return the last moment at which a call is worth starting."""
+        timeout, line = call.timeout, call.line
+        latest = call.start_by - min(MARGIN_SECONDS, timeout * MARGIN_SHARE)
+        if call.limit is None:  # a method with a limit of its own goes on after its caller's deadline
+            if self._longest or not (line.keys or call.is_late):
+                latest -= min(line.durations.total, self._longest)
+            else:
+                latest -= line.durations.total
+        if (self._flood is not None and self._flood.limits(now, timeout)) or (
+            line.flood.is_possible and self._waits_for_worker(line) and line.flood.limits(now, timeout)
+        ):
+            return min(latest, call.arrived_at + timeout * FLOOD_SHARE)
+        return latest
+
+    def _waits_for_worker(self, line: Line) -> bool:
+        """Return whether the calls of other keys hold this key up more than its own do."""
+        if self._line is None and (self._running or self._uncommitted):
+            return False
+        return not self.is_open or len(line.keys) >= max(len(self.waiting), 1)  # activations take turns too
+
+    def _overloaded(self, call: Invocation, now: float) -> Overloaded:
+        """Count the refusal of a call, and return its error."""
+        is_workers = call.is_late or self._waits_for_worker(call.line)
+        if not (self.is_open or call.line.keys):
+            reason = "the key is being activated or deactivated; see `quorate app status` if that lasts"
+        elif is_workers or (self._line is not None and self._line.is_limited):
+            reason = (self._line or call.line).bottleneck
+        else:
+            reason = "the key is busy with earlier calls; try again later, use more keys, or pass a longer timeout="
+        if call.timeout:
+            if is_workers:
+                flood = call.line.flood
+            else:
+                flood = self._flood = self._flood or Flood()
+            flood.add_refusal(now, call.arrived_at, call.timeout)
+        self._extensions.count("overloaded", self.state.definition.name)
+        return call.overloaded(self, reason)
+
+    def _review_by(self, at: float) -> None:
+        if at < self._review_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._review_at = at
+            self._timer = self.facilities.tasks.loop.call_later(at - time.monotonic(), self._review)
+
+    def _review(self) -> None:
+        """Refuse the waiting calls that cannot finish in time any more."""
+        self._timer, self._review_at = None, math.inf
+        now, at, ahead = time.monotonic(), math.inf, 0.0
+        pause = len(self.waiting) * 2e-5  # so that the reviews of a long queue take a small part of the time
+        kept = []
+        for call in self.waiting:
+            if call.timeout and call.start_by and not call.is_prompt:
+                latest = self._latest_start(call, now)
+                if now + max(ahead, pause) >= latest:
+                    call.fail(self._overloaded(call, now))
+                    continue
+                flood_at = call.arrived_at + call.timeout * FLOOD_SHARE
+                at = min(at, latest, flood_at if flood_at > now else latest)
+            if self._is_wanted(call, now):
+                kept.append(call)
+                call.busy_seconds = 0.0 if call.is_read else min(call.line.durations.busy, self._longest)
+                ahead += call.busy_seconds
+        self.waiting, self._queued_seconds = kept, ahead
+        if len(kept) > LONG_QUEUE and at < math.inf:
+            at = max(min(at, now + REVIEW_SECONDS), now + pause)
+        if self.messages:
+            self.messages = [message for message in self.messages if self._is_wanted(message, now)]
+            at = min([at, *(message.start_by for message in self.messages)])
+        self._review_by(at)
+        if self._line is None:
+            self.wake()
+        elif self.has_waiting:
+            self._line.join(self, len(kept))
+        else:
+            self._leave_line()
 
     def _refuse_cycle(self, invocation: Invocation, blockers: list[Invocation]) -> None:
         """A task of a call has called the same key, and that call is still running: it seems to wait for the task."""
@@ -114,32 +278,91 @@ class Turns:
             )
             self.wake()
 
-    def _is_wanted(self, invocation: Invocation) -> bool:
-        if invocation.start_by <= time.monotonic():
+    def _is_wanted(self, invocation: Invocation, now: float) -> bool:
+        if not invocation.start_by:
             self._extensions.count("expired", self.state.definition.name)
-            invocation.fail(RequestTimeout(f"{self}: {invocation.name}() waited for its turn until the deadline"))
+            invocation.fail(RequestTimeout(f"{self}: the caller of {invocation.name}() does not wait any more"))
+        elif invocation.start_by <= now and not invocation.is_answered:
+            invocation.fail(self._overloaded(invocation, now))
         return not invocation.is_answered
 
     def take_waiting(self) -> list[Invocation]:
         """Remove and return the invocations that have not started."""
-        waiting, self.waiting = self.waiting, []
-        return [invocation for invocation in waiting if self._is_wanted(invocation)]
+        waiting, now = [*self.waiting, *(self.messages or ())], time.monotonic()
+        self._leave_line()
+        if self._timer is not None:
+            self._timer.cancel()
+        self.waiting, self.messages = [], None
+        self._queued_seconds, self._timer, self._review_at = 0.0, None, math.inf
+        return [invocation for invocation in waiting if self._is_wanted(invocation, now)]
 
     def wake(self) -> None:
         """Go on with whatever has waited for the key."""
-        if self.waiting and self.is_open:
+        if (self.waiting or self.messages) and self.is_open:
             self.facilities.tasks.loop.call_soon(self._start_waiting)
         if self._idle is not None:
             self._idle.set()
 
     def _start_waiting(self) -> None:
-        for _ in range(len(self.waiting)):  # a key that keeps casting to itself must not hold up the event loop
-            if not (self.waiting and self.is_open and self._may_start(self.waiting[0])):
-                return
-            invocation = self.waiting.pop(0)
-            if self._is_wanted(invocation):
+        # The slice ends this loop, also for a key that keeps casting to itself.
+        while self._line is None and (queue := self._next_queue()):
+            invocation = queue[0]
+            line = invocation.line
+            must_wait = line.keys or line.capacity.is_full or (line.is_limited and not line.has_room())
+            if must_wait and not self._is_called_by_thread(invocation):
+                self._join_line(invocation)
+            elif self._pop(queue):
                 self._start(invocation)
-        self.wake()
+
+    def take_turn(self, line: Line) -> None:
+        """Start the invocation for which this key has waited in a line."""
+        queue = self._next_queue()
+        invocation = queue[0] if queue else None
+        may_start = queue is not None and queue[0].line is line and self._pop(queue)
+        self._leave_line()
+        if may_start and invocation is not None:
+            line.count_turn(time.monotonic())
+            self._start(invocation)
+        if queue := self._next_queue():
+            self._join_line(queue[0])
+
+    def _is_called_by_thread(self, invocation: Invocation) -> bool:
+        """Return whether an invocation needs a thread of a component whose threads may all be waiting for it."""
+        name = self.state.definition.name
+        links = (link.removeprefix(MAYBE).partition(" ")[0] for link in invocation.chain)
+        return invocation.line.threads is not None and name in links
+
+    def _join_line(self, invocation: Invocation) -> None:
+        self._line = invocation.line
+        self._line.join(self, len(self.waiting))
+        if invocation.is_prompt:
+            invocation.is_prompt = False
+            if invocation.timeout:
+                self._review_by(invocation.arrived_at + invocation.timeout * FLOOD_SHARE)
+
+    def _leave_line(self) -> None:
+        if self._line is not None:
+            self._line.leave(self)
+            self._line = None
+
+    def _next_queue(self) -> list[Invocation] | None:
+        """Return the queue whose first invocation is next, if the key is ready for it."""
+        queue = self.waiting
+        if self.messages and (
+            not queue or (self._message_debt <= 0 and self.messages[0].arrived_at <= queue[0].arrived_at)
+        ):
+            queue = self.messages
+        return queue if queue and self.is_open and self._may_start(queue[0]) else None
+
+    def _pop(self, queue: list[Invocation]) -> bool:
+        """Remove the first invocation of a queue, and return whether it should start. Otherwise it is answered."""
+        invocation, now = queue[0], time.monotonic()
+        is_estimated = invocation.timeout and invocation.start_by and not invocation.is_prompt
+        if is_estimated and now > self._latest_start(invocation, now):
+            invocation.fail(self._overloaded(invocation, now))
+        del queue[0]
+        self._queued_seconds = self._queued_seconds - invocation.busy_seconds if self.waiting else 0.0
+        return not invocation.is_answered if now < invocation.start_by else self._is_wanted(invocation, now)
 
     def _may_start(self, invocation: Invocation) -> bool:
         if invocation.is_stream:
@@ -149,19 +372,28 @@ class Turns:
         if not self._uncommitted:
             return True
         can_build_on_them = self.state.definition.pipeline and (invocation.is_transaction or invocation.is_read)
-        return can_build_on_them and self._uncommitted < QUEUE_MAX
+        return can_build_on_them and self._uncommitted < QUEUE_MAX and len(self.state.key.queue) < COMMITS_MAX
 
     # Running
 
     def _start(self, invocation: Invocation) -> None:
-        task = invocation.task = self.facilities.tasks.start_now(self._run(invocation))
+        line = invocation.line
+        if line.threads is not None:
+            line.threads.busy += 1
+        started_at = invocation.started_at = time.monotonic()
+        task = invocation.task = self.facilities.tasks.start_now(self._run(invocation), invocation)
+        now, capacity = time.monotonic(), line.capacity
+        capacity.spent += now - started_at
+        if capacity.spent > TICK_SECONDS:
+            capacity.check_slice()
         if task is not None and invocation.deadline is not None:
             self.facilities.deadlines.add(invocation.deadline, self._time_out, invocation)
+            line.claim_loop(now)
 
     async def run_now(self, hook: Invocation) -> None:
         """Run a hook with a limit in the current task, while the key is not open."""
-        hook.task = asyncio.current_task()
-        self.facilities.deadlines.add(time.monotonic() + (hook.limit or 0.0), self._time_out, hook)
+        hook.task, hook.started_at = asyncio.current_task(), time.monotonic()
+        self.facilities.deadlines.add(hook.started_at + (hook.limit or 0.0), self._time_out, hook)
         await self._run(hook)
 
     async def _run(self, invocation: Invocation) -> None:
@@ -173,12 +405,12 @@ class Turns:
             self._running.append(invocation)
             invocation.chain += self._chain
             invocation.deadline = (
-                invocation.start_by if invocation.limit is None else time.monotonic() + invocation.limit
+                invocation.start_by if invocation.limit is None else invocation.started_at + invocation.limit
             )
         sees_pending = invocation.is_transaction or (self._uncommitted and invocation.is_read)
         if sees_pending:
             invocation.barrier = state.wait_until_durable
-        failures = state.key.failures
+        failures, was_interrupted = state.key.failures, False
         current.set(invocation)
         if invocation.headers:
             current_headers.set(invocation.headers)
@@ -196,6 +428,7 @@ class Turns:
             if current.get() is not invocation:  # the garbage collector closes the coroutine
                 raise
             may_repeat = (invocation.is_transaction or invocation.is_read) and not invocation.has_written
+            was_interrupted = invocation.is_answered
             self._release(invocation)
             if sees_pending and may_repeat and state.key.failures != failures and isinstance(raised, QuorateError):
                 error = state.key.discarded()  # it built on a failed commit, which is no fault of its code
@@ -214,6 +447,23 @@ class Turns:
             self._uncommitted += 1
             has_written = invocation.has_written
             state.pending.callbacks.append(functools.partial(self._committed, invocation, has_written, result, error))
+            return
+        if invocation.kind != "hook" and not invocation.is_stream:
+            seconds = invocation.busy_seconds
+            if not was_interrupted or seconds > invocation.line.durations.total:  # it would have taken longer
+                self._measure(invocation, seconds, seconds)
+
+    def _measure(self, invocation: Invocation, busy: float, total: float) -> None:
+        line = invocation.line
+        line.durations.add(busy, total, invocation.resumed_seconds)
+        self._longest = total if total > self._longest else 0.9 * self._longest + 0.1 * total
+        if invocation.has_written and line.store is None and self.state.definition.state == "store":
+            line.store, line.is_limited = self.state.key.slot.storage.window, True
+        if self.messages is not None:
+            if invocation.kind == "message":
+                self._message_debt = min(self._message_debt, 0.0) + busy
+            else:
+                self._message_debt = max(self._message_debt - busy * MESSAGE_SHARE, -MESSAGE_CREDIT_SECONDS)
 
     def _describe(self, invocation: Invocation) -> None:
         if invocation.kind != "hook":
@@ -249,9 +499,16 @@ class Turns:
             del self._streams[invocation]
         else:
             self._running.remove(invocation)
-        if invocation.kind != "timer":  # a timer does not keep an idle key active
-            self.used_at = time.monotonic()
+        now, kind = time.monotonic(), invocation.kind
+        invocation.busy_seconds = now - invocation.started_at
+        if kind != "timer":  # a timer does not keep an idle key active
+            self.used_at = now
+        if kind != "hook" and (threads := invocation.line.threads) is not None:
+            threads.busy -= 1
+            if threads.busy == THREADS - 1:
+                self.facilities.capacity.wake()
         if invocation.task is not None:  # otherwise it ended in its first step, and nothing has waited for it
+            invocation.resumed_seconds += now - invocation.resumed_at
             invocation.task = None
             self.facilities.deadlines.remove(invocation)
             self.wake()
@@ -266,6 +523,8 @@ class Turns:
     ) -> None:
         """The last commit that an invocation has seen or made has ended."""
         self._uncommitted -= 1
+        total = time.monotonic() - invocation.started_at
+        self._measure(invocation, invocation.busy_seconds if self.state.definition.pipeline else total, total)
         if failure is None:
             invocation.end(result, error)
         else:

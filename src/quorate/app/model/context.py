@@ -46,13 +46,22 @@ class CallId(msgspec.Struct, gc=False):
     digest: bytes = b""
     """Of the arguments, if a repetition could have other ones."""
     counts: dict[str, int] | None = None
+    still_open: tuple[int, ...] = ()
+    """The caller's first unanswered numbers, if a slow call holds ``lowest`` back. The calls between them are done."""
+    lowest_of_key: int = 0
+    """The lowest unanswered number among the caller's own calls to this key."""
+    is_for_message: bool = False
+    """Whether the outermost call is a message."""
 
     def nested(self, target: str) -> CallId:
         """Return the id of the next call of one method of one key. A repetition derives the same ids."""
         counts = self.counts = self.counts or {}
         counts[target] = counts.get(target, 0) + 1
         root, _, path = self.caller.partition("/")
-        return CallId(f"{root}/{fingerprint(path, target, counts[target])}", self.number, self.lowest, self.expires)
+        caller = f"{root}/{fingerprint(path, target, counts[target])}"
+        return CallId(
+            caller, self.number, self.lowest, self.expires, b"", None, self.still_open, 0, self.is_for_message
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,25 +15,54 @@ from typing import Any, Final, final, get_type_hints
 import msgspec
 
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
-from quorate.errors import CallFailed, ConfigError, QuorateError
+from quorate.errors import (
+    AccessDenied,
+    CallFailed,
+    ConfigError,
+    Indeterminate,
+    LimitExceeded,
+    Moved,
+    NoQuorum,
+    NotHappened,
+    NotLeader,
+    Overloaded,
+    QuorateError,
+    RequestTimeout,
+    Unreachable,
+    Unsupported,
+)
 from quorate.limits import VALUE_BYTES_MAX
 
-__all__ = ["Exceptions", "is_outage"]
+__all__ = ["Exceptions", "is_prevention"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The attributes of a declared exception share one answer with its texts, and with those of a nested call."""
 LOGGED_CHARACTERS_MAX: Final = 20_000
 """Of the text of an exception. Writing megabytes to a log would keep the worker from all other work."""
+OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 
 _log = logging.getLogger("quorate.app")
 
 
-def is_outage(error: CallFailed) -> bool:
-    """Return whether user code failed only because the store or another component was not available."""
-    return error.original.type in (
-        "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded",
-        "RequestTimeout", "Unreachable",
-    )  # fmt: skip
+def is_prevention(error: BaseException) -> bool:
+    """Return whether an error says that user code could not do its work, and not that it has failed.
+
+    That depends on where the error began: a program may raise Quorate's errors too, or have classes of the same names.
+    """
+    if not (_is_outage(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
+        return False
+    if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code
+        return True
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
+    if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would be so again
+        return not isinstance(error, (RequestTimeout, LimitExceeded))
+    return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether an error says that the store or another component is not available."""
+    return isinstance(error, OUTAGES) or type(error) is NotHappened
 
 
 @final
@@ -65,10 +94,12 @@ class Exceptions:
         failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
         if isinstance(error, CallFailed):  # of a nested call; the next caller may know the class that this one does not
             failure.__cause__, failure._declared = error.original, error._declared
+            failure._is_outage, failure._is_prevented = error._is_outage, error._is_prevented or not error._has_run
         else:
             failure._declared = self._encode(error)
+            failure._is_outage, failure._is_prevented = _is_outage(error), is_prevention(error)
         shown = _shortened(str(failure))
-        if isinstance(error, QuorateError) and is_outage(failure):  # every retry of every key fails in the same way
+        if failure._is_outage:  # every retry of every key fails in the same way
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", shown)

@@ -33,6 +33,7 @@ import msgspec
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
 from quorate.app.model.functions import call_function
+from quorate.app.model.retry import Retry
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded
 from quorate.limits import VALUE_BYTES_MAX
 
@@ -58,6 +59,8 @@ class Mark(NamedTuple):
     idempotent: bool = False
     timeout: float | None = None
     retention: float = RETENTION_SECONDS
+    retry: Retry | None = None
+    uses_thread: bool = False
 
 
 class Decorator(Protocol):
@@ -76,7 +79,7 @@ def _mark(function: Callable[..., Any], mark: Mark) -> Any:
     if kind != "stream" and not inspect.iscoroutinefunction(function):
         if inspect.isasyncgenfunction(function):
             raise ConfigError(f"{function.__qualname__} yields values: decorate it with @stream instead of @{kind}")
-        function = _as_coroutine_function(function)
+        function, mark = _as_coroutine_function(function), mark._replace(uses_thread=True)
     elif kind != "stream" and hasattr(function, "__wrapped__"):  # a decorator may return the coroutine unawaited
         function = _as_coroutine_function(function)
     elif kind == "stream" and not inspect.isasyncgenfunction(inspect.unwrap(function, stop=inspect.isasyncgenfunction)):
@@ -99,7 +102,11 @@ def call(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Corout
 def call(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
 def call(
-    *, idempotent: bool = False, timeout: Duration | None = None, retention: Duration = RETENTION_SECONDS
+    *,
+    idempotent: bool = False,
+    timeout: Duration | None = None,
+    retention: Duration = RETENTION_SECONDS,
+    retry: Retry | None = None,
 ) -> Decorator: ...
 def call(
     function: Callable[..., Any] | None = None,
@@ -108,6 +115,7 @@ def call(
     idempotent: bool = False,
     timeout: Duration | None = None,
     retention: Duration = RETENTION_SECONDS,
+    retry: Retry | None = None,
 ) -> Any:
     """Mark a method that other processes may call. Calls of one key run one at a time.
 
@@ -115,9 +123,14 @@ def call(
       all. After an unknown outcome it is sent again, and still takes effect once.
     * ``timeout``: the time limit of the method, instead of the deadline of its caller.
     * ``retention``: how long the result of a call with an ``idempotency_key`` is kept.
+    * ``retry``: what happens to a message for this method if the method fails; see :class:`Retry`.
     """
+    if retry is not None and not isinstance(retry, Retry):
+        raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
+    if retry is not None and not idempotent:
+        raise ConfigError("retry= applies to messages, which only an idempotent method receives: add idempotent=True")
     limit = None if timeout is None else to_seconds(timeout, "timeout")
-    mark = Mark("call", idempotent, limit, to_seconds(retention, "retention"))
+    mark = Mark("call", idempotent, limit, to_seconds(retention, "retention"), retry)
     return functools.partial(_mark, mark=mark) if function is None else _mark(function, mark)
 
 
@@ -180,7 +193,7 @@ class Method:
         assert mark is not None, "only marked functions are methods"
         self.component: Final = component
         self.name: Final = name
-        self.kind, self.idempotent, self.timeout, self.retention = mark
+        self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self._codec = codec
         self.is_read: Final = self.kind == "read"

@@ -68,6 +68,8 @@ class Host(Protocol):
 
     @property
     def owned(self) -> Mapping[SlotId, OwnedSlot]: ...
+    @property
+    def orphans(self) -> dict[SlotId, bool]: ...
     def own(self, slot_id: SlotId, epoch: int) -> None: ...
     def runs_jobs(self, slot_id: SlotId) -> bool: ...
     def close(self, owned: Any, reason: str, seconds: float) -> asyncio.Future[None]: ...
@@ -248,7 +250,8 @@ class Membership:
 
     async def _apply_decisions(self, session: Session) -> None:
         """Carry out the decisions of the placement until the session is lost."""
-        placer = self._placer = Placer(self.worker.name, self._declarations, self._host.owned, self._host.runs_jobs)
+        host = self._host
+        placer = self._placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans)
         while session.alive:
             self._changed.clear()
             while placer.prepare(self._watcher.table):
@@ -269,6 +272,10 @@ class Membership:
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
+
+    def reconsider(self) -> None:
+        """Decide again, because something besides the table has changed."""
+        self._changed.set()
 
     def _start(self, step: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(step)

@@ -145,7 +145,8 @@ class Placer:
 
     ``held`` contains the slots that the worker owns. The caller adds slots to ``claiming`` and ``releasing`` while it
     carries out a decision, and removes them afterwards. ``is_busy`` says whether a job runs in a slot: the slot then
-    stays until the job has ended.
+    stays until the job has ended. ``orphans`` are the slots of daemons that are gone, with whether this worker should
+    own them; the placer removes those that it has given up.
     """
 
     def __init__(
@@ -154,7 +155,9 @@ class Placer:
         declarations: Mapping[str, Declaration],
         held: Collection[SlotId],
         is_busy: Callable[[SlotId], bool] = lambda slot_id: False,
+        orphans: dict[SlotId, bool] | None = None,
     ) -> None:
+        self._orphans = {} if orphans is None else orphans
         self.name: Final = name
         self.declarations: Final = declarations
         self.held: Final = held
@@ -176,6 +179,7 @@ class Placer:
                 free += self._sharded(component, declaration, table, now, decisions)
             else:
                 free += self._daemon(component, declaration, table, me, decisions)
+        free += self._adopt(table, decisions)
         decisions.claims = [free[at : at + CLAIMS_MAX] for at in range(0, len(free), CLAIMS_MAX)]
         del decisions.releases[max(self._releases_left, 0) :]
         return decisions
@@ -288,6 +292,18 @@ class Placer:
 
     def _is_idle(self, slot_id: SlotId) -> bool:
         return slot_id not in self.held and slot_id not in self.claiming and slot_id not in self.releasing
+
+    def _adopt(self, table: Table, decisions: Decisions) -> Iterator[SlotId]:
+        """Yield the orphans to claim, and release those that are no longer wanted."""
+        for slot_id, is_wanted in list(self._orphans.items()):
+            claim = table.claim(*slot_id)
+            if is_wanted:
+                if (claim is None or claim.worker == self.name) and self._is_idle(slot_id):
+                    yield slot_id
+            elif self._is_idle(slot_id):
+                del self._orphans[slot_id]
+            elif slot_id in self.held and slot_id not in self.releasing:
+                decisions.releases.append(slot_id)
 
     def _daemon(
         self, component: str, declaration: Declaration, table: Table, me: Worker, decisions: Decisions

@@ -63,6 +63,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     joined: int = 0
     session: int = 0
     format: int = 1
+    orders_messages: bool = False
+    """Whether the worker understands ``Extra.after``, so that several messages of a pair may be on their way."""
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)

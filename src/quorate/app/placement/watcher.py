@@ -26,7 +26,7 @@ class TableWatcher:
     def __init__(self, client: Client) -> None:
         self.table: Final = Table()
         self._client = client
-        self._waiting: list[asyncio.Future[None]] = []
+        self._waiting: dict[asyncio.Future[None], None] = {}
         self._listeners: list[Callable[[], None]] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -49,10 +49,11 @@ class TableWatcher:
     async def change(self, timeout: float) -> bool:
         """Wait for the next change. Returns False if there is none within ``timeout`` seconds."""
         future = asyncio.get_running_loop().create_future()
-        self._waiting.append(future)
-        done, _ = await asyncio.wait([future], timeout=timeout)
-        if not done:
-            future.cancel()
+        self._waiting[future] = None
+        try:
+            done, _ = await asyncio.wait([future], timeout=timeout)
+        finally:
+            self._waiting.pop(future, None)
         return bool(done)
 
     async def _read(self) -> None:
@@ -104,7 +105,7 @@ class TableWatcher:
             await asyncio.sleep(RETRY_SECONDS)
 
     def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting, self._waiting = self._waiting, {}
         for future in waiting:
             if not future.done():
                 future.set_result(None)

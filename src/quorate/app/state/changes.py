@@ -24,7 +24,7 @@ COUNTER_BYTES: Final = 64
 class Changes:
     """Writes of one key that are stored together."""
 
-    __slots__ = ("delivered", "entries", "fields", "generations", "messages")
+    __slots__ = ("delivered", "entries", "fields", "generations", "may_use_reserve", "messages")
 
     def __init__(self, *entries: Entry, **fields: Any) -> None:
         self.entries: Entries = {(entry.kind, entry.name): entry for entry in entries} if entries else {}
@@ -33,6 +33,8 @@ class Changes:
         self.generations: dict[str, int] = {}
         self.messages: list[StoredMessage] = []
         self.delivered = 0
+        self.may_use_reserve = False
+        """Whether a full store should accept the changes although they delete nothing."""
 
     def __bool__(self) -> bool:
         return bool(self.fields or self.entries or self.messages)
@@ -51,6 +53,8 @@ class Changes:
         """Whether the changes remove data, and add nothing but the records of that."""
         if self.fields.get("value") or self.messages:
             return False
+        if self.may_use_reserve:
+            return True
         entries = self.entries.values()
         if any(entry.value is not None and entry.kind in ("item", "reminder") for entry in entries):
             return False

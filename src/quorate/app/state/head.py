@@ -82,12 +82,16 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
             raise Rejected("this is a late copy of an idempotent call that has been answered; it was not run again")
         return None
 
-    def results_with(self, new: Result, now: float) -> tuple[Result, ...]:
+    def results_with(self, new: Result, call_id: CallId, now: float) -> tuple[Result, ...]:
         """Return the results with a new one, and without those that no caller can ask for any more."""
-        root, lowest = new.caller.partition("/")[0], new.lowest
+        root, lowest, still_open = new.caller.partition("/")[0], new.lowest, call_id.still_open
         kept = []
         for result in self.results:
-            if result.number < lowest and result.caller.startswith(root):
+            number = result.number
+            if (number < call_id.lowest_of_key and result.caller == root) or (
+                (number < lowest or (still_open and number < still_open[-1] and number not in still_open))
+                and result.caller.startswith(root)
+            ):
                 if result.expires > new.expires:  # the new result refuses late copies in its place
                     new = msgspec.structs.replace(new, expires=result.expires)
             elif result.expires > now:

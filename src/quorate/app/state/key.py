@@ -21,6 +21,7 @@ from quorate.app.model.slots import SlotId
 from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
+from quorate.app.state.window import Window
 from quorate.errors import (
     AccessDenied,
     Indeterminate,
@@ -63,15 +64,20 @@ class Storage:
     """Enables a feature that workers of Quorate 0.1 would misread, or raises Unsupported."""
     outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
     """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
+    window: Window = field(default_factory=Window)
 
     async def read(self, request: Awaitable[T]) -> T:
         """Await a request that changes no state, and note its error if the request may succeed later."""
+        began = self.window.begin()
         try:
             return await request
         except (NotHappened, Indeterminate) as error:
+            error._is_from_store = True
             if not isinstance(error, (AccessDenied, Rejected, Unsupported)):
                 self.outages.add(error)
             raise
+        finally:
+            self.window.end(began)
 
 
 @final
@@ -125,13 +131,24 @@ class Batch:
         self.is_open = True
         self.callbacks: list[Callback] = []
 
+    def watch(self) -> asyncio.Future[None]:
+        """Return a future that is done when the pending batch is durable, or has its error."""
+        future: asyncio.Future[None] = asyncio.Future()
+
+        def finish(error: QuorateError | None) -> None:
+            if future.done():
+                return
+            if error is None:
+                future.set_result(None)
+            else:
+                future.set_exception(LimitExceeded(*error.args) if isinstance(error, TooLarge) else error)
+
+        self.callbacks.append(finish)
+        return future
+
     async def wait(self) -> None:
         """Wait until the pending batch is durable, or raise its error."""
-        future: asyncio.Future[QuorateError | None] = asyncio.Future()
-        self.callbacks.append(lambda error: None if future.done() else future.set_result(error))
-        error = await future
-        if error is not None:
-            raise LimitExceeded(*error.args) if isinstance(error, TooLarge) else error
+        await self.watch()
 
 
 @final
@@ -139,8 +156,8 @@ class KeyState:
     """The state of one key. Its activation shares it with the outbox and with sweeps, which need no activation."""
 
     __slots__ = (
-        "_cache", "_in_doubt", "_loading", "_version", "address", "committed", "failures", "is_loaded", "latest",
-        "queue", "shown", "size", "slot", "users",
+        "_cache", "_in_doubt", "_loading", "_sent_at", "_version", "address", "committed", "failures", "is_loaded",
+        "latest", "queue", "shown", "size", "slot", "transaction", "unused_maps", "users",
     )  # fmt: skip
 
     def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
@@ -157,6 +174,11 @@ class KeyState:
         self.failures = 0
         """The number of failed commits. Whatever was read before it last changed may be wrong."""
         self.queue: list[Batch] = []
+        self.transaction: Changes | None = None
+        """The changes of the running idempotent call."""
+        self.unused_maps: dict[str, object] | None = None
+        """The maps that a sweep is about to forget. A write removes its map from them."""
+        self._sent_at = 0.0
         self._version = 0
         self._in_doubt = False
         self._loading: asyncio.Lock | None = None
@@ -345,6 +367,7 @@ class KeyState:
             batch.data = encode_head(batch.head)
         entries = list(batch.entries.values())
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
+        self._sent_at = self.slot.storage.window.begin()
         try:
             sent = self.slot.storage.store.commit(commit)
             future: asyncio.Future[int] = sent if type(sent) is asyncio.Future else asyncio.ensure_future(sent)
@@ -355,6 +378,7 @@ class KeyState:
 
     def _receive(self, future: asyncio.Future[int]) -> None:
         batch = self.queue.pop(0)
+        self.slot.storage.window.end(self._sent_at, is_commit=True)
         try:
             self._version = future.result()
         except (Exception, asyncio.CancelledError) as error:
@@ -396,6 +420,7 @@ class KeyState:
         else:
             error = Indeterminate(f"the store of {self.shown} raised {cause!r}; the commit may have happened")
             _log.warning("%s", error, exc_info=cause)
+        error._is_from_store = True
         discarded, self.queue = self.queue, []
         self.failures += 1
         self.is_loaded, self._cache = False, None

@@ -39,6 +39,9 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 
     sequence: int
     is_skipped: bool = False
+    epoch: int = 0
+    suspect: int = 0
+    """The mark of a trial: the epoch in which the next message has started, and its number if it runs alone."""
 
 
 def message_name(sender: Address, message: StoredMessage, sequence: int) -> bytes:

@@ -52,7 +52,7 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
         if previous and previous.caller == result.caller and _fit(state, changes, results := (*head.results, result)):
             changes.fields["results"] = results
             return
-        results = head.results_with(result, now)
+        results = head.results_with(result, call_id, now)
         if _fit(state, changes, results) or not await _can_spill(state):
             changes.fields["results"] = results
             if 0 < head.spilled_until < now:

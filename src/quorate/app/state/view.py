@@ -35,6 +35,8 @@ T = TypeVar("T")
 
 OUTBOX_MAX: Final = 10_000
 """The most messages that wait in the outbox of one key."""
+HANDLER_OUTBOX_MAX: Final = 100_000
+"""The same for the handler of a message. An outbox may be full of messages whose handlers need room in it."""
 PAGE_ITEMS: Final = 256
 MAP_NAME_BYTES_MAX: Final = 100
 MAP_KEY_BYTES_MAX: Final = 512
@@ -196,9 +198,11 @@ class StateView(State):
         """Add a message to the outbox. Raises Overloaded if it is full."""
         await self.prepare("self.send()")
         changes = self.edit()
-        if self.key.latest.unsent + len(changes.messages) >= OUTBOX_MAX:
+        context, waiting = current.get(), self.key.latest.unsent + len(changes.messages)
+        is_handler = context is not None and context.call_id is not None and context.call_id.is_for_message
+        if waiting >= (HANDLER_OUTBOX_MAX if is_handler else OUTBOX_MAX):
             raise Overloaded(
-                f"the outbox of {self.key.shown} is full: {OUTBOX_MAX} messages wait; try again later, and see "
+                f"the outbox of {self.key.shown} is full: {waiting} messages wait; try again later, and see "
                 "`quorate app status` for receivers that fail"
             )
         changes.messages.append(message)
@@ -289,7 +293,7 @@ class StateView(State):
     def begin(self, owner: Context) -> Changes:
         """Collect the writes of an invocation until :meth:`commit` or :meth:`abort`."""
         self._owner, self._changes, self._failures = owner, Changes(), self.key.failures
-        self.attempted_writes = 0
+        self.attempted_writes, self.key.transaction = 0, self._changes
         return self._changes
 
     def commit(self) -> None:
@@ -314,7 +318,7 @@ class StateView(State):
         self._end()
 
     def _end(self) -> None:
-        self._owner = self._changes = None
+        self._owner = self._changes = self.key.transaction = None
         if self._ended is not None:
             self._ended.set()
             self._ended = None
@@ -385,9 +389,15 @@ class _Map(StateMap[T]):
         self._view.attempted_writes += 1
         await self._write(key, None)
 
+    def _edit(self) -> tuple[Changes, Head]:
+        key = self._view.key
+        if key.unused_maps:
+            key.unused_maps.pop(self._name, None)
+        return self._view.edit(), key.latest
+
     async def _write(self, key: str, data: bytes | None) -> None:
         await self._view.prepare("self.state.map()")
-        changes, head = self._view.edit(), self._view.key.latest
+        changes, head = self._edit()
         changes.add(Entry("item", self._entry_name(head, key), data))
         if data is not None and not head.generations:  # only keys with a head are listed
             changes.generations.setdefault(self._name, 0)
@@ -399,7 +409,7 @@ class _Map(StateMap[T]):
         key = self._view.key
         if key.size > key.slot.storage.store.value_max // 2:  # the head gets the name of this map
             await self._view.prepare(value_bytes=sum(map(len, key.latest.value)) + len(self._quoted))
-        changes, head = self._view.edit(), self._view.key.latest
+        changes, head = self._edit()
         changes.add(Entry("sweep", self._entry_name(head, ""), b"", 0.0))
         changes.generations[self._name] = self._generation(head) + 1
         await self._view.save(changes)

@@ -39,6 +39,11 @@ class Deadlines:
         if at < self._next:
             self._set(at)
 
+    def move(self, argument: object, at: float) -> None:
+        """Change the deadline of an argument, if it has one."""
+        if argument in self._waiting:
+            self.add(at, self._waiting[argument][1], argument)
+
     def remove(self, argument: object) -> None:
         """Remove the deadline of an argument, if it has one."""
         self._waiting.pop(argument, None)

@@ -26,6 +26,12 @@ _NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} |
     errors.NotHappened: "Unreachable",  # the store is away, and the caller tries again
     QuorateError: "Indeterminate",
 }
+_OUTAGE_NAMES: Final = (
+    "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded", "RequestTimeout",
+    "Unreachable",
+)  # fmt: skip
+_OPERATOR_NAMES: Final = ("AccessDenied", "LimitExceeded", "Unsupported")
+"""An older worker does not say where an error began, so its name is all there is."""
 
 
 class MovedTo(Moved):
@@ -50,6 +56,8 @@ def encode_error(id: int, error: QuorateError) -> Failure:
             declared=error._declared,
             cause=cause,
             has_run=error._has_run,
+            is_outage=error._is_outage,
+            is_prevented=error._is_prevented,
         )
     if isinstance(error, MovedTo):
         return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
@@ -70,4 +78,8 @@ def decode_error(failure: Failure) -> QuorateError:
     error = CallFailed(failure.message, type=failure.raised, text=failure.text)
     error._declared, error._has_run = failure.declared, failure.has_run
     error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
+    error._is_outage, error._is_prevented = bool(failure.is_outage), failure.is_prevented
+    if failure.is_outage is None:
+        error._is_outage = error.original.type in _OUTAGE_NAMES
+        error._is_prevented = error._is_outage or error.original.type in _OPERATOR_NAMES
     return error

@@ -120,6 +120,13 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     """The name of a message in the outbox of its sender."""
     skip: bool = False
     """The sender gives up on the message. The reply says whether it never took effect; it cannot do so later."""
+    after: int = 0
+    """The message may run only if the one with this sequence number has. Only for workers with ``orders_messages``."""
+    inherited: int = 0
+    """How many messages of this batch, from this one on, may have been running when a worker died."""
+    still_open: tuple[int, ...] = ()
+    is_for_message: bool = False
+    """See :class:`CallId` for these two."""
 
 
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
@@ -137,6 +144,10 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     chain: tuple[str, ...] = ()
     idempotency_key: IdempotencyKey | None = None
     extra: Extra | None = None
+    sent_at: float = 0.0
+    """By the caller's monotonic clock. The worker learns from it how long the call has waited in buffers."""
+    lowest_of_key: int = 0
+    """See :class:`CallId`."""
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):
@@ -163,6 +174,9 @@ class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
     cause: Failure | None = None
     has_run: bool = True
     is_open: bool = False
+    is_outage: bool | None = None
+    is_prevented: bool = False
+    """See :class:`CallFailed` for these two. Workers before Quorate 0.3 send neither."""
 
 
 class Cancel(msgspec.Struct, array_like=True, gc=False, tag=5, frozen=True):

@@ -233,6 +233,8 @@ async def reminders(
 @key_argument
 @click.option("--retry", metavar="ID", help="Resend this message now; `all` resends the ones that were set aside.")
 @click.option("--drop", metavar="ID", help="Delete this message; `all` deletes the ones that were set aside.")
+@click.option("--waiting", is_flag=True, help="Let `all` include the messages that wait for their receivers.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before retrying a message that later ones have overtaken.")
 @limit_option
 @after_option
 @store_option
@@ -240,7 +242,7 @@ async def reminders(
 @asynchronous
 async def messages(
     component: str | None, key: bytes | None, retry: str | None, drop: str | None, limit: int, after: str | None,
-    as_json: bool, **target: Any,
+    waiting: bool, yes: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
     """List, retry or drop undelivered messages.
 
@@ -248,10 +250,20 @@ async def messages(
     """
     if retry is not None and drop is not None:
         raise InvalidArgument("choose either --retry or --drop")
+    id = retry if drop is None else drop
+    id = None if id is None else id.strip().lower()
+    if waiting and id != "all":
+        raise InvalidArgument("--waiting belongs to `--drop all` or `--retry all`: add one of them, or leave it out")
     async with _inspect(**target) as inspector:
         scope = await _scope(inspector, component, key)
-        if (id := retry if drop is None else drop) is not None:
-            count = await inspector.settle(scope, id.strip().lower(), "drop" if drop else "retry")
+        if id is not None:
+            if retry is not None:
+                _warn_of_order(await inspector.overtaken(scope, id), asks=not yes and sys.stdin.isatty())
+            count = await inspector.settle(scope, id, "drop" if drop else "retry", waiting=waiting)
+            if drop is not None and id == "all" and not waiting and await inspector.has_waiting(scope):
+                click.echo(
+                    "Messages that wait for their receivers were kept; add --waiting to drop them too.", err=True
+                )
             report_done(as_json, f"{'dropped' if drop else 'retrying'} {_counted(count, 'messages')}", messages=count)
             return
         page = await inspector.messages(scope, after, limit)
@@ -261,6 +273,21 @@ async def messages(
         for row in page["messages"]
     ]  # fmt: skip
     _print_page(page, as_json, "messages", ["id", "state", "from", "to", "sent", "failures", "error"], rows)
+
+
+def _warn_of_order(overtaken: list[Document], *, asks: bool) -> None:
+    """Say that a retry changes the order of messages. Only a person at a terminal is asked, so scripts keep working."""
+    if not overtaken:
+        return
+    row = overtaken[0]
+    others = f" (and {len(overtaken) - 1:,} more)" if len(overtaken) > 1 else ""
+    warning = (
+        f"Later messages have overtaken {row['method']}() from {_subject(row)} to {_subject(row['to'])}{others}. A "
+        "retry runs after them, out of order; drop the message if they have made it obsolete."
+    )
+    click.echo(visible(warning), err=True)
+    if asks:
+        click.confirm("Retry anyway?", abort=True, err=True)
 
 
 @click.command()

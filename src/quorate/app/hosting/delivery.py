@@ -1,0 +1,139 @@
+"""A message as its receiver sees it: an idempotent call that is recognized by its sequence number."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.hosting.capacity import Line
+from quorate.app.hosting.incoming import Idempotent
+from quorate.app.hosting.trials import Trials, next_step, worker_lost
+from quorate.app.model.component import Component
+from quorate.app.model.methods import Method
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState, TooLarge
+from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
+from quorate.app.state.store import Entry
+from quorate.app.state.view import StateView
+from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.wire import Call, SendAnswer
+from quorate.errors import CallFailed, Moved, QuorateError
+
+__all__ = ["MESSAGE_SECONDS", "Delivery"]
+
+MESSAGE_SECONDS: Final = 30.0
+"""The time limit of a message whose method has none."""
+ANSWER_SECONDS: Final = 2.0
+"""A message starts only while its sender waits this much longer than it may run, or a timeout would not be counted."""
+
+
+@final
+class Delivery(Idempotent):
+    """A message from an outbox. Its result says whether it was skipped.
+
+    The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
+    """
+
+    limit: float
+
+    def __init__(
+        self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float, trials: Trials,
+        deadlines: Deadlines,
+    ) -> None:  # fmt: skip
+        super().__init__(call, method, line, send, arrived_at)
+        self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
+        self.limit = method.timeout or MESSAGE_SECONDS
+        self.start_by = arrived_at + max(call.seconds - self.limit - ANSWER_SECONDS, call.seconds / 10)
+        self._pair, self._sequence = self.extra.message[:PAIR_BYTES], sequence_of(self.extra.message)
+        self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
+        self._trials = trials
+        self._deadlines = deadlines
+        self._last = Receipt(0)
+        self._turn_holders = 0
+        """A suspect has the worker to itself until its code has ended and it is answered."""
+
+    async def run(self, component: Component[Any], state: StateView) -> Any:
+        """See :class:`Invocation`."""
+        try:
+            return await super().run(component, state)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            if self._turn_holders and self._trials.is_alive():  # the worker has survived the attempt
+                with contextlib.suppress(QuorateError):
+                    await self._mark(state.key, state.key.slot.epoch, 0)
+            raise
+        finally:
+            self._release_turn()
+
+    def _release_turn(self) -> None:
+        if self._turn_holders:
+            self._turn_holders -= 1
+            if not self._turn_holders:
+                self._trials.leave()
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`. A message that can never finish has failed, so that it is set aside in the end."""
+        if isinstance(error, TooLarge):
+            error = CallFailed(str(error), type="TooLarge", text=str(error))
+        elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
+            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        self._release_turn()
+        super().answer(result, error)
+
+    async def _find_earlier(self, state: StateView) -> bool | None:
+        entry = await state.key.get("received", self._pair)
+        if entry is not None and entry.value is not None:
+            self._last = msgspec.msgpack.decode(entry.value, type=Receipt)
+        last = self._last
+        if self._sequence <= last.sequence:
+            return last.is_skipped and self._sequence == last.sequence
+        # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
+        if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
+            raise Moved("the message before this one has not been handled")
+        if self.extra.inherited and not self._is_skipped:
+            await self._prepare_trial(state.key)
+        return None
+
+    async def _prepare_trial(self, key: KeyState) -> None:
+        """Store the mark that shows this attempt if it ends the worker; see ``trials.py``."""
+        epoch = key.slot.epoch
+        step = next_step(self._last.epoch, self._last.suspect == self._sequence, epoch)
+        if step == "run":
+            return
+        self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
+        if step == "fail":
+            await self._mark(key, self._last.epoch, 0)
+            raise worker_lost(f"{key.shown}: {self.name}()")
+        if step == "run alone":
+            await self._trials.enter()
+            self._turn_holders = 1 if self.is_answered else 2
+        await self._mark(key, epoch, self._sequence if step == "run alone" else 0)
+        self._set_deadline(self.limit)
+
+    def _set_deadline(self, seconds: float) -> None:
+        self.deadline = time.monotonic() + seconds
+        self._deadlines.move(self, self.deadline)
+
+    async def _mark(self, key: KeyState, epoch: int, suspect: int) -> None:
+        changes = Changes(self._entry(msgspec.structs.replace(self._last, epoch=epoch, suspect=suspect)))
+        changes.may_use_reserve = True
+        await key.commit(changes)
+
+    def _entry(self, receipt: Receipt) -> Entry:
+        fields = receipt if receipt.epoch else (receipt.sequence, receipt.is_skipped)
+        return Entry("received", self._pair, msgspec.msgpack.encode(fields))
+
+    async def _run_method(self, component: Component[Any], state: StateView) -> None:
+        if not self._is_skipped:
+            await super()._run_method(component, state)
+
+    def _encode(self, result: Any) -> bytes:
+        return msgspec.msgpack.encode(self._is_skipped)
+
+    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+        epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
+        changes.add(self._entry(Receipt(self._sequence, self._is_skipped, epoch)))

@@ -1,0 +1,80 @@
+"""Finds the messages of daemons whose worker or node is gone for good.
+
+The slot of a daemon is the name of its worker or node, so nobody takes it over. The first worker of the component
+claims such a slot until its outbox is empty, or until that name returns. It does not activate the daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from quorate.app.model.definition import Definition
+from quorate.app.model.slots import SlotId
+from quorate.app.placement.table import Table
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.store import Row, StateStore
+from quorate.app.transport.waiting import wait_for
+
+__all__ = ["watch_orphans"]
+
+PAUSE_SECONDS: Final = 0.2
+BUSY_SECONDS: Final = 2.0
+IDLE_SECONDS: Final = 60.0
+"""How often the store is read while there are orphans, and while there are none and no worker comes or goes."""
+PAGE_ROWS: Final = 16
+
+_log = logging.getLogger("quorate.app")
+
+
+async def watch_orphans(
+    name: str,
+    definitions: Iterable[Definition],
+    watcher: TableWatcher,
+    store: StateStore,
+    orphans: dict[SlotId, bool],
+    on_change: Callable[[], None],
+) -> None:
+    """Keep ``orphans`` up to date, which says for each slot whether the worker ``name`` should own it."""
+    daemons = [one for one in definitions if one.declaration.kind.startswith("daemon") and one.state == "store"]
+    table, changed, seen = watcher.table, asyncio.Event(), -1
+    watcher.listen(lambda: changed.set() if table.placement_changes != seen else None)
+    while daemons:
+        changed.clear()
+        seen, is_busy = table.placement_changes, True
+        try:
+            wanted = {
+                (daemon.name, place)
+                for daemon in daemons
+                if [worker.name for worker in table.candidates(daemon.name)[:1]] == [name]
+                for place in await _places_with_messages(store, daemon.name)
+                if not _is_present(table, daemon, place)
+            }
+        except Exception as error:  # a custom store may raise anything
+            _log.debug("cannot look for the messages of former daemons: %s", error)
+        else:
+            if wanted != {slot_id for slot_id, is_wanted in orphans.items() if is_wanted}:
+                orphans.update(dict.fromkeys(orphans, False) | dict.fromkeys(wanted, True))
+                on_change()
+            is_busy = bool(wanted)
+        with contextlib.suppress(asyncio.TimeoutError):
+            await wait_for(changed.wait(), BUSY_SECONDS if is_busy else IDLE_SECONDS)
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+def _is_present(table: Table, daemon: Definition, place: str) -> bool:
+    is_per_node = daemon.declaration.kind == "daemon per node"
+    workers = (worker for worker in table.workers.values() if daemon.name in worker.offers)
+    return any((worker.node if is_per_node else worker.name) == place for worker in workers)
+
+
+async def _places_with_messages(store: StateStore, component: str) -> list[str]:
+    places, after = dict[str, None](), None
+    while rows := await store.entries(component, "message", None, after, PAGE_ROWS):
+        places.update(dict.fromkeys(str(row.slot) for row in rows))
+        last = rows[-1]
+        after = Row(component, last.key, "message", last.slot, b"\xff", None)  # skips the rest of that place
+    return list(places)

@@ -1,0 +1,74 @@
+"""Finds the message or reminder that blocks or kills its worker, and spares those that merely ran beside it.
+
+A dead worker cannot report anything, so the evidence is a mark that is stored before the code runs. Ordinary work
+leaves none. Work that a worker has inherited from another owner goes through these steps, one for each death::
+
+    no mark ──▶ watched: marked, beside other work ──▶ alone: marked, one at a time in its worker ──▶ failed
+
+So only work that was running at two deaths in a row has to run alone, and only the attempts that ran alone count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, Literal, TypeAlias, final
+
+from quorate.app.transport.waiting import wait_for
+from quorate.errors import CallFailed, Overloaded
+
+__all__ = ["Step", "Trials", "next_step", "worker_lost"]
+
+Step: TypeAlias = Literal["watch", "run", "run alone", "fail"]
+
+TURN_SECONDS: Final = 1.0
+"""How long a suspect keeps its key waiting while another suspect runs."""
+
+
+def next_step(marked_epoch: int, was_alone: bool, epoch: int) -> Step:
+    """Return what to do with inherited work, given its mark. A mark of another epoch has outlived its worker.
+
+    >>> next_step(0, False, 7), next_step(7, False, 7), next_step(5, False, 7), next_step(5, True, 7)
+    ('watch', 'run', 'run alone', 'fail')
+    """
+    if not marked_epoch:
+        return "watch"
+    if marked_epoch == epoch:
+        return "run alone" if was_alone else "run"
+    return "fail" if was_alone else "run alone"
+
+
+def worker_lost(subject: str) -> CallFailed:
+    """Return the verdict on an attempt that ran alone and never ended."""
+    text = "its worker died or lost its slots while it ran; see the log for a crash or a blocked event loop"
+    return CallFailed(f"{subject} has failed: {text}", type="WorkerLost", text=text)
+
+
+@final
+class Trials:
+    """Lets the suspects of one worker run one at a time. ``is_alive`` says whether the worker still has its session."""
+
+    def __init__(self, is_alive: Callable[[], bool]) -> None:
+        self.is_alive: Final = is_alive
+        self._turn = asyncio.Lock()
+
+    async def enter(self) -> None:
+        """Wait until no other suspect runs. Raises Overloaded, and the attempt does not count then."""
+        entered = False
+
+        async def acquire() -> None:
+            nonlocal entered
+            entered = await self._turn.acquire()
+
+        try:
+            await wait_for(acquire(), TURN_SECONDS)
+        except BaseException as error:
+            if entered:
+                self.leave()
+            if isinstance(error, asyncio.TimeoutError):
+                raise Overloaded("it was running when a worker died, and waits for its turn to run alone") from None
+            raise
+
+    def leave(self) -> None:
+        """Let the next suspect run."""
+        self._turn.release()
