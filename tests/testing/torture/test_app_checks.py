@@ -58,3 +58,23 @@ def test_reminders(outcome, note, is_wrong):
 @pytest.mark.parametrize("workload", ["bank", "reminders"])
 def test_history_without_a_final_read_proves_nothing(workload):
     assert WORKLOADS[workload].check([])
+
+
+@pytest.mark.parametrize(
+    ("received", "total", "rules"),
+    [
+        (3, 1, set()),
+        (3, 2, set()),
+        (2, 1, {"once and in order"}),
+        (-3, 1, {"once and in order"}),
+        (3, 0, {"true errors"}),
+        (3, 3, {"true errors"}),
+    ],
+)
+def test_pressure(received, total, rules):
+    history = HistoryBuilder("pressure")
+    for outcome in "ok", "unknown", "fail":
+        history.end(history.begin("c", "crowded", "add", None), outcome, 1)
+    history.add("c", "all", "audit", result=[["0", "quick", 3, received]])
+    history.add("c", "crowded", "total", result=total)
+    assert {problem.rule for problem in WORKLOADS["pressure"].check(history.operations())} == rules

@@ -19,15 +19,22 @@ from quorate import aio
 from quorate.errors import QuorateError
 from quorate.testing.child_process import die_with_parent, send_reply
 from quorate.testing.torture.bank import Account, PipelinedAccount
+from quorate.testing.torture.pressure import Absent, Crowded, Sender, Sink
 from quorate.testing.torture.workers import LEDGER
 
 __all__ = ["Counted", "Ledger", "app", "open_ledger"]
 
 TTL_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
+SETTINGS: Final = "QUORATE_TORTURE_WORKER"
+"""The environment variable in which a worker keeps its settings, because a poison message restarts it in place."""
 app: Final = q.App("torture")
 app.sharded(slots=16, passivate=5.0)(Account)
 app.sharded(slots=16, passivate=5.0, pipeline=True)(PipelinedAccount)
+app.sharded(slots=1)(Crowded)
+app.sharded(slots=16, passivate=5.0)(Sender)
+app.sharded(slots=2)(Sink)
+app.sharded(slots=1, where=("nowhere",))(Absent)
 
 
 def open_ledger(path: str) -> sqlite3.Connection:
@@ -154,7 +161,8 @@ async def work(url: str, name: str) -> None:
 def main() -> None:
     """Run one worker."""
     die_with_parent()
-    settings = json.loads(sys.stdin.readline())
+    os.environ[SETTINGS] = os.environ.get(SETTINGS) or sys.stdin.readline()
+    settings = json.loads(os.environ[SETTINGS])
     asyncio.run(work(settings["url"], settings["name"]))
 
 

@@ -8,6 +8,7 @@ from quorate.testing.torture.workloads.counters import Counters
 from quorate.testing.torture.workloads.elections import Elections
 from quorate.testing.torture.workloads.inserts import Inserts
 from quorate.testing.torture.workloads.locks import Locks
+from quorate.testing.torture.workloads.pressure import Pressure
 from quorate.testing.torture.workloads.queues import Queues
 from quorate.testing.torture.workloads.registers import Registers
 from quorate.testing.torture.workloads.reminders import Reminders
@@ -16,6 +17,8 @@ __all__ = ["NEED_WORKERS", "WORKLOADS", "Problem", "Settings", "User", "Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
-    for workload in (Registers, Counters, Inserts, Locks, Elections, Queues, Components, Reminders, Bank, PipelinedBank)
-}
+    for workload in (
+        Registers, Counters, Inserts, Locks, Elections, Queues, Components, Reminders, Bank, PipelinedBank, Pressure,
+    )
+}  # fmt: skip
 NEED_WORKERS = frozenset(name for name, workload in WORKLOADS.items() if issubclass(workload, AppWorkload))
