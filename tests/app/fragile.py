@@ -3,6 +3,7 @@
 import os
 import time
 
+import quorate
 import quorate.app as q
 
 app = q.App("fragile")
@@ -11,16 +12,17 @@ app = q.App("fragile")
 @app.sharded(slots=4)
 class Account(q.Component[str]):
     @q.call(idempotent=True)
-    async def post(self, effect: str) -> None:
-        await self.send(Account.at("target").poison, effect)
+    async def post(self, effect: str, url: str) -> None:
+        await self.send(Account.at("target").poison, effect, url)
         await self.send(Account.at("target").add)
 
     @q.call(idempotent=True, retry=q.Retry(attempts=1))
-    async def poison(self, effect: str) -> None:
+    async def poison(self, effect: str, url: str) -> None:
         if effect == "exit":
             os._exit(9)
-        while app.running.host.is_alive():
-            time.sleep(0.05)
+        with quorate.connect(url) as client:  # blocks the loop until the worker has lost its session
+            while client.get(f".quorate/app/fragile/live/workers/{app.running.name}") is not None:
+                time.sleep(0.05)
 
     @q.call(idempotent=True)
     async def add(self) -> None:

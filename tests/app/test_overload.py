@@ -17,6 +17,7 @@ from quorate import Overloaded, RequestTimeout
 from quorate.app.calling import caller
 from quorate.app.hosting import activation, capacity, dispatcher, host, turns, watchdog
 from quorate.app.hosting.admission import Durations, Flood
+from quorate.app.model import exceptions
 from quorate.app.state import window
 from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
@@ -453,3 +454,11 @@ async def test_blocked_loop_is_logged_with_method_and_line_while_it_is_blocked(r
         line = await Mill.at("a").grind()
     [message] = [message for message in caplog.messages if "Mill.grind()" in message]
     assert f"{__file__}:{line - 1}," in message or f"{__file__}:{line - 2}," in message
+
+
+def test_storm_of_failures_logs_each_one_but_few_tracebacks(caplog, monkeypatch):
+    monkeypatch.setattr(exceptions, "time", Mock(monotonic=lambda: 7.0))
+    capture = q.App("storm").extensions.exceptions.capture
+    for error in [*(ValueError(number) for number in range(50)), KeyError()]:
+        capture(error, "Desk 'a': work()")
+    assert [bool(record.exc_info) for record in caplog.records] == [True] * 10 + [False] * 40 + [True]

@@ -22,7 +22,7 @@ def test_message_that_ends_its_worker_is_set_aside(url, effect):
     async def main():
         async with quorate.aio.connect(url) as client, app.connect(client):
             with contextlib.suppress(QuorateError):  # the worker may die before it answers
-                await Account.at("sender", timeout=PATIENCE).post(effect)
+                await Account.at("sender", timeout=PATIENCE).post(effect, url)
             while True:
                 with contextlib.suppress(QuorateError):
                     if await Account.at("target").total():

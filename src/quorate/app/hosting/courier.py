@@ -60,7 +60,7 @@ TURN_SECONDS: Final = 0.5
 """A chore that takes longer lets another one start."""
 PASS_CHORES: Final = 32
 """How many chores of one backlog start in one pass of the event loop."""
-FAILURE_SECONDS: Final = 0.004
+FAILURE_SECONDS: Final = 0.01
 """Retries that fail again follow each other at this distance, so that they take a small part of the worker."""
 OVERDUE_MAX: Final = 1000
 """Reading a slot pauses while this many pairs wait to be routed, or this many sweeps to be done."""

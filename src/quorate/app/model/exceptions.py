@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 import traceback
+from collections import Counter
 from typing import Any, Final, final, get_type_hints
 
 import msgspec
@@ -39,6 +40,8 @@ DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The attributes of a declared exception share one answer with its texts, and with those of a nested call."""
 LOGGED_CHARACTERS_MAX: Final = 20_000
 """Of the text of an exception. Writing megabytes to a log would keep the worker from all other work."""
+TRACEBACKS_PER_SECOND: Final = 10
+"""For each class of exception. Formatting one takes longer than ten calls, so the rest are logged as one line."""
 OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 
 _log = logging.getLogger("quorate.app")
@@ -72,6 +75,8 @@ class Exceptions:
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._outage_logged_at = -math.inf
+        self._second = 0
+        self._tracebacks: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
 
     def declare(self, cls: type[Exception]) -> None:
@@ -103,11 +108,18 @@ class Exceptions:
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", shown)
-        elif not failure._declared:
+        elif not failure._declared and self._may_log_traceback(name):
             _log_traceback(shown, error)
-        elif not has_caller:
+        elif not (failure._declared and has_caller):
             _log.warning("%s", shown)
         return failure
+
+    def _may_log_traceback(self, name: str) -> bool:
+        if (second := int(time.monotonic())) != self._second:
+            self._second = second
+            self._tracebacks.clear()
+        self._tracebacks[name] += 1
+        return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
 
     def _encode(self, error: BaseException) -> bytes:
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
