@@ -15,7 +15,7 @@ import quorate.app as q
 from app.rig import PATIENCE, Counter, Gate, rigged, until
 from quorate import Overloaded, RequestTimeout
 from quorate.app.calling import caller
-from quorate.app.hosting import activation, capacity, dispatcher, host, turns, watchdog
+from quorate.app.hosting import activation, admission, capacity, dispatcher, host, turns, watchdog
 from quorate.app.hosting.admission import Durations, Flood
 from quorate.app.model import exceptions
 from quorate.app.state import window
@@ -70,8 +70,8 @@ def activation_of(rig, key="a"):
 def pretend_duration(rig, method, seconds, key="a"):
     """Make the worker believe that a method has recently taken this long, also for this key."""
     durations = rig.worker.host._methods[f"Desk.{method}"][1].durations
-    for _ in range(32):
-        durations.add(seconds, seconds, 0.0)
+    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+        durations.add(seconds, seconds, 0.0, time.monotonic())
     activation_of(rig, key)._longest = seconds
 
 
@@ -118,7 +118,7 @@ async def test_call_that_finds_its_key_idle_runs_and_corrects_a_wrong_estimate(r
     await rig.start()
     await desk.at("a").work("warm")
     pretend_duration(rig, "work", 1000)
-    for _ in range(300):
+    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
         await desk.at("a").work("idle")
     first = await occupy(desk, gate)
     second = asyncio.ensure_future(desk.at("a").work("second"))
@@ -371,7 +371,7 @@ def test_estimates_ignore_rare_slow_calls():
     durations = Durations()
     for number in range(1000):
         seconds = 1.0 if number % 10 == 0 else 0.001
-        durations.add(seconds, seconds, 0.0)
+        durations.add(seconds, seconds, 0.0, now=number)
         assert durations.busy <= durations.total <= 0.001
 
 

@@ -196,7 +196,8 @@ class Caller:
         refusal: QuorateError | None = None
         successor: Claim | None = None  # newer than the table
         while True:
-            claim = self._table.claim(method.component, call.slot)
+            claims = self._table.claims.get(method.component)
+            claim = None if claims is None else claims.get(call.slot)
             owner = claim if successor is None else successor
             if owner is not None and deadline > now:
                 try:

@@ -18,7 +18,7 @@ from typing import Final, Protocol, final
 from quorate.app.hosting.admission import Durations, Flood
 from quorate.app.state.window import Window
 
-__all__ = ["THREADS", "Capacity", "Line"]
+__all__ = ["RESUMED_SECONDS_MIN", "THREADS", "TICK_SECONDS", "Capacity", "Line"]
 
 THREADS: Final = 32
 """The most plain ``def`` methods of one component that run at a time."""
@@ -31,6 +31,7 @@ TICK_SECONDS: Final = 0.002
 AHEAD_SECONDS: Final = 0.05
 """How much of the loop's future time the started invocations of one method may claim."""
 RESUMED_SECONDS_MIN: Final = 0.0005
+"""A method that needs less after its first wait claims none."""
 PACE_STARTS: Final = 32
 PACE_PERIODS: Final = 3
 """The pace of a line is the best of this many periods, so that one slow call does not predict a long wait."""
@@ -102,9 +103,7 @@ class Line:
 
     def claim_loop(self, now: float) -> None:
         """Reserve the time that an invocation will need in the loop after its first wait."""
-        if self.durations.resumed > RESUMED_SECONDS_MIN:
-            self._free_at = max(self._free_at, now) + self.durations.resumed
-            self.is_limited = True
+        self._free_at, self.is_limited = max(self._free_at, now) + self.durations.resumed, True
 
     def expected_wait(self, ahead: int) -> float:
         """Return the seconds until the turn of an invocation that has ``ahead`` others of its key before it."""

@@ -110,7 +110,7 @@ class RemoteDispatcher(Dispatcher):
         quiet, self._heard_at = now - self._heard_at, now
         if quiet > QUIET_SECONDS and not self._watchdog.has_stalled(now):
             self._offset = math.inf  # nothing has waited here, and the caller's clock may have stood still
-        offset = self._offset + quiet * DRIFT
+        offset, late_before, answered = self._offset + quiet * DRIFT, now - LATE_SECONDS, self._answered
         for message in messages:
             if held or connection.is_congested or (not message.id and self._must_wait(message)):
                 if not held:
@@ -121,14 +121,13 @@ class RemoteDispatcher(Dispatcher):
                 if type(message) is not Call:
                     self.send(message)
                     continue
-                arrived_at = now
-                if message.sent_at:
-                    if message.sent_at + offset < now:
-                        arrived_at = message.sent_at + offset
-                    else:
-                        offset = now - message.sent_at
-                incoming = host.receive(message, self._answered, arrived_at, True, now - arrived_at > LATE_SECONDS)
-                if message.id and incoming is not None and not incoming.is_answered:
+                arrived_at = message.sent_at + offset
+                if not message.sent_at:
+                    arrived_at = now
+                elif arrived_at >= now:
+                    arrived_at, offset = now, now - message.sent_at
+                incoming = host.receive(message, answered, arrived_at, True, arrived_at < late_before)
+                if incoming is not None and not incoming.is_answered and message.id:
                     self._calls[message.id] = incoming
             except QuorateError as error:
                 if message.id:

@@ -147,7 +147,8 @@ class Host:
         else:
             line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
             incoming = Delivery(call, method, line, answer, arrived_at, self._trials, self.facilities.deadlines)
-        incoming.is_late = is_late
+        if is_late:
+            incoming.is_late = True
         self._serve(incoming, eager)
         return incoming
 

@@ -50,10 +50,16 @@ class Incoming(Invocation):
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
-        arguments = self._arguments()
-        if self.info is None:
-            return self.method.start(component, arguments)  # type: ignore[no-any-return]
-        return self.around(functools.partial(self.method.start, component, arguments))
+        method = self.method
+        try:
+            arguments = method.exact_arguments.decode(self.call.arguments)
+            self.is_started = True
+        except msgspec.DecodeError:
+            arguments = self._arguments()
+        if self.info is not None:
+            return self.around(functools.partial(method.start, component, arguments))
+        start = method.start(component, arguments) if method.keywords else method.function(component, *arguments)
+        return start  # type: ignore[no-any-return]
 
     def _arguments(self) -> tuple[Any, ...]:
         try:
@@ -225,7 +231,7 @@ class Transaction(Incoming):
             is_full = not isinstance(error, TooLarge)
             error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
             error._is_prevented = is_full
-        super().answer(result, error)
+        Incoming.answer(self, result, error)
 
 
 class Idempotent(Transaction):

@@ -35,7 +35,7 @@ class Invocation(Context):
     )  # fmt: skip
 
     line: Line
-    """Where it waits for the worker. The hooks of an activation have none."""
+    """Where it waits for the worker."""
     arrived_at: float
     started_at: float
     """In seconds of ``time.monotonic()``, like all other times here."""

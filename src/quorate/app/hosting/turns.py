@@ -24,7 +24,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.app.hosting.admission import FLOOD_SHARE, Flood
-from quorate.app.hosting.capacity import THREADS, TICK_SECONDS, Capacity, Line
+from quorate.app.hosting.capacity import RESUMED_SECONDS_MIN, THREADS, TICK_SECONDS, Capacity, Line
 from quorate.app.hosting.invocation import Invocation, Refused
 from quorate.app.hosting.problems import Problems
 from quorate.app.hosting.tasks import Tasks
@@ -143,13 +143,16 @@ class Turns:
         if is_prompt and eager:
             self._start(invocation)
             return
-        invocation.is_prompt, invocation.busy_seconds = is_prompt, 0.0
-        if not is_prompt:
+        invocation.is_prompt, invocation.busy_seconds, queue = is_prompt, 0.0, self.waiting
+        if not is_prompt and not (
+            line.durations.negligible  # the usual case on a hot key, for which there is nothing to estimate
+            and not (line.pace or self._queued_seconds)
+            and len(queue) < QUEUE_MAX
+            and self._review_at <= invocation.arrived_at + invocation.timeout * FLOOD_SHARE
+        ):
             self._admit(invocation)
         if invocation.kind == "message":
             queue = self.messages = self.messages or []
-        else:
-            queue = self.waiting
         queue.append(invocation)
         if invocation.chain and MAYBE + self._chain[0] in invocation.chain:
             seconds = (invocation.start_by - time.monotonic()) / 2
@@ -305,7 +308,7 @@ class Turns:
 
     def _start_waiting(self) -> None:
         # The slice ends this loop, also for a key that keeps casting to itself.
-        while self._line is None and (queue := self._next_queue()):
+        while self._line is None and (self.waiting or self.messages) and (queue := self._next_queue()):
             invocation = queue[0]
             line = invocation.line
             must_wait = line.keys or line.capacity.is_full or (line.is_limited and not line.has_room())
@@ -352,17 +355,24 @@ class Turns:
             not queue or (self._message_debt <= 0 and self.messages[0].arrived_at <= queue[0].arrived_at)
         ):
             queue = self.messages
-        return queue if queue and self.is_open and self._may_start(queue[0]) else None
+        if not (queue and self.is_open):
+            return None
+        return queue if not (self._running or self._uncommitted) or self._may_start(queue[0]) else None
 
     def _pop(self, queue: list[Invocation]) -> bool:
         """Remove the first invocation of a queue, and return whether it should start. Otherwise it is answered."""
         invocation, now = queue[0], time.monotonic()
-        is_estimated = invocation.timeout and invocation.start_by and not invocation.is_prompt
-        if is_estimated and now > self._latest_start(invocation, now):
-            invocation.fail(self._overloaded(invocation, now))
+        # How much of its timeout it will have used when it ends.
+        needed = now + invocation.line.durations.total - invocation.start_by + invocation.timeout
+        if needed > invocation.timeout * FLOOD_SHARE:  # otherwise no rule can refuse it
+            is_estimated = invocation.timeout and invocation.start_by and not invocation.is_prompt
+            if is_estimated and now > self._latest_start(invocation, now):
+                invocation.fail(self._overloaded(invocation, now))
+            self._is_wanted(invocation, now)
         del queue[0]
-        self._queued_seconds = self._queued_seconds - invocation.busy_seconds if self.waiting else 0.0
-        return not invocation.is_answered if now < invocation.start_by else self._is_wanted(invocation, now)
+        if self._queued_seconds:
+            self._queued_seconds = self._queued_seconds - invocation.busy_seconds if self.waiting else 0.0
+        return not invocation.is_answered
 
     def _may_start(self, invocation: Invocation) -> bool:
         if invocation.is_stream:
@@ -382,16 +392,18 @@ class Turns:
             line.threads.busy += 1
         started_at = invocation.started_at = time.monotonic()
         task = invocation.task = self.facilities.tasks.start_now(self._run(invocation), invocation)
-        now, capacity = time.monotonic(), line.capacity
-        capacity.spent += now - started_at
-        if capacity.spent > TICK_SECONDS:
+        capacity = line.capacity
+        spent = capacity.spent = capacity.spent + (time.monotonic() - started_at if task else invocation.busy_seconds)
+        if spent > TICK_SECONDS:
             capacity.check_slice()
         if task is not None and invocation.deadline is not None:
             self.facilities.deadlines.add(invocation.deadline, self._time_out, invocation)
-            line.claim_loop(now)
+            if line.durations.resumed > RESUMED_SECONDS_MIN:
+                line.claim_loop(started_at)
 
     async def run_now(self, hook: Invocation) -> None:
         """Run a hook with a limit in the current task, while the key is not open."""
+        hook.line = self.facilities.capacity.line(self.state.definition.name, "", "activation")
         hook.task, hook.started_at = asyncio.current_task(), time.monotonic()
         self.facilities.deadlines.add(hook.started_at + (hook.limit or 0.0), self._time_out, hook)
         await self._run(hook)
@@ -448,14 +460,15 @@ class Turns:
             has_written = invocation.has_written
             state.pending.callbacks.append(functools.partial(self._committed, invocation, has_written, result, error))
             return
-        if invocation.kind != "hook" and not invocation.is_stream:
-            seconds = invocation.busy_seconds
-            if not was_interrupted or seconds > invocation.line.durations.total:  # it would have taken longer
-                self._measure(invocation, seconds, seconds)
+        seconds, durations = invocation.busy_seconds, invocation.line.durations
+        if seconds > (durations.total if was_interrupted else durations.negligible) and not invocation.is_stream:
+            self._measure(invocation, seconds, seconds)  # an interrupted one would have taken longer
 
     def _measure(self, invocation: Invocation, busy: float, total: float) -> None:
+        if invocation.kind == "hook":
+            return
         line = invocation.line
-        line.durations.add(busy, total, invocation.resumed_seconds)
+        line.durations.add(busy, total, invocation.resumed_seconds, invocation.started_at + total)
         self._longest = total if total > self._longest else 0.9 * self._longest + 0.1 * total
         if invocation.has_written and line.store is None and self.state.definition.state == "store":
             line.store, line.is_limited = self.state.key.slot.storage.window, True
@@ -499,11 +512,11 @@ class Turns:
             del self._streams[invocation]
         else:
             self._running.remove(invocation)
-        now, kind = time.monotonic(), invocation.kind
+        now = time.monotonic()
         invocation.busy_seconds = now - invocation.started_at
-        if kind != "timer":  # a timer does not keep an idle key active
+        if invocation.kind != "timer":  # a timer does not keep an idle key active
             self.used_at = now
-        if kind != "hook" and (threads := invocation.line.threads) is not None:
+        if (threads := invocation.line.threads) is not None:
             threads.busy -= 1
             if threads.busy == THREADS - 1:
                 self.facilities.capacity.wake()

@@ -211,7 +211,7 @@ class Method:
                 raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
         self._names: Final = [parameter.name for parameter in self._parameters]
         self._defaults: Final = {one.name: one.default for one in self._parameters if one.default is not one.empty}
-        self._keywords: Final = [
+        self.keywords: Final = [
             parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY
         ]
         self._types: dict[str, Any] = {}
@@ -224,7 +224,7 @@ class Method:
             ]
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=False)
             self._arguments: Final = codec.decoder(arguments)
-            self._all_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
+            self.exact_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             self._result: Final = codec.decoder(result)
         except (NameError, TypeError) as error:
             if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
@@ -299,7 +299,7 @@ class Method:
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""
         try:
-            arguments: tuple[Any, ...] = self._all_arguments.decode(data)
+            arguments: tuple[Any, ...] = self.exact_arguments.decode(data)
             return arguments
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
@@ -310,10 +310,10 @@ class Method:
 
     def start(self, component: Any, arguments: tuple[Any, ...]) -> Any:
         """Call the function. Returns its coroutine or its async generator."""
-        if not self._keywords:
+        if not self.keywords:
             return self.function(component, *arguments)
-        first = len(arguments) - len(self._keywords)
-        return self.function(component, *arguments[:first], **dict(zip(self._keywords, arguments[first:], strict=True)))
+        first = len(arguments) - len(self.keywords)
+        return self.function(component, *arguments[:first], **dict(zip(self.keywords, arguments[first:], strict=True)))
 
     def _name_parameter(self, text: str) -> str:
         """Replace the position in an error message of msgspec by the name of the parameter."""

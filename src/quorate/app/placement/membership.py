@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import sys
@@ -222,7 +223,7 @@ class Membership:
         while True:
             session = self._session
             assert session is not None, "a worker lives in a session"
-            self._host.is_alive = lambda session=session: session.alive  # type: ignore[misc]
+            self._host.is_alive = functools.partial(getattr, session, "alive")  # every call asks
             limiter = asyncio.get_running_loop().create_task(self._limit_session(session))
             try:
                 await self._apply_decisions(session)

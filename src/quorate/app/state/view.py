@@ -90,7 +90,17 @@ class StateView(State):
     async def get(self, type: type[T], *, default: T) -> T:
         """See :class:`State`."""
         cls, codec = self.definition.cls, self.definition.extensions.codec
-        schema, value = await self._read_value()
+        if self.definition.state != "store" and self._is_in_memory():
+            schema, value = cls.schema, self._memory
+        else:
+            if not self.key.is_loaded:
+                await self.key.load()
+            changes = None if self._changes is None else self.transaction()
+            if changes is not None and "value" in changes.fields:
+                schema, value = changes.fields["schema"], changes.fields["value"]
+            else:
+                head = self.head() if self.key.queue else self.key.committed
+                schema, value = head.schema, head.value
         if not value:
             return default
         if schema > cls.schema:
@@ -111,17 +121,6 @@ class StateView(State):
                 "`schema` of the component and convert old values in upgrade()"
             ) from None
         return result
-
-    async def _read_value(self) -> tuple[int, tuple[msgspec.Raw, ...]]:
-        if self._is_in_memory():
-            return self.definition.cls.schema, self._memory
-        if not self.key.is_loaded:
-            await self.key.load()
-        changes = self.transaction()
-        if changes is not None and "value" in changes.fields:
-            return changes.fields["schema"], changes.fields["value"]
-        head = self.head()
-        return head.schema, head.value
 
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
@@ -148,7 +147,7 @@ class StateView(State):
         await self._write_value(())
 
     async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
-        if self._is_in_memory():
+        if self.definition.state != "store" and self._is_in_memory():
             self.edit()
             self._memory = value
             return
@@ -158,7 +157,8 @@ class StateView(State):
             await self.prepare(value_bytes=len(value[0]))
         changes = self.edit()
         changes.fields["schema"], changes.fields["value"] = self.definition.cls.schema, value
-        await self.save(changes)
+        if changes is not self._changes:
+            await self.save(changes)
 
     def _is_in_memory(self) -> bool:
         if self.definition.state == "own":
@@ -299,11 +299,12 @@ class StateView(State):
     def commit(self) -> None:
         """Queue the changes of the transaction, and end it. If this raises, the transaction has to be aborted."""
         assert self._owner is not None, "a transaction is open"
-        if self._changes:
+        has_changes = bool(self._changes)
+        if has_changes and self._changes is not None:
             if self._owner.refusal or self.refusal or self._failures != self.key.failures:
                 raise self.key.discarded()
             self._submit(self._changes)
-        self._owner.has_written = bool(self._changes)
+        self._owner.has_written = has_changes
         self._end()
 
     def abort(self) -> None:
