@@ -24,9 +24,10 @@ from urllib.parse import quote
 from quorate.errors import NodeFailed, Rejected, Unsupported
 from quorate.testing.processes import reserve_port
 
-__all__ = ["PgBouncer", "PostgresServer"]
+__all__ = ["PgBouncer", "PostgresPair", "PostgresServer"]
 
 START_SECONDS: Final = 120.0
+_STANDBY: Final = "standby"
 
 ServerT = TypeVar("ServerT", bound="_Server")
 
@@ -160,14 +161,42 @@ class PostgresServer(_Server):
     def __init__(self, settings: Mapping[str, object] | None = None) -> None:
         super().__init__(secrets.token_hex(8))
         self._settings = dict(settings or {})
+        self._primary: PostgresServer | None = None
+
+    def standby(self) -> PostgresServer:
+        """Return a standby of this running server, with its settings. It starts in a ``with`` block of its own."""
+        standby = PostgresServer(self._settings)
+        standby.password, standby._primary, standby._schemas = self.password, self, self._schemas
+        return standby
+
+    def promote(self) -> None:
+        """Make this standby a primary."""
+        self.sql(f"SELECT pg_promote(wait_seconds => {START_SECONDS:.0f})")
+
+    def follow(self, primary: PostgresServer) -> None:
+        """Discard the data of this server, and restart it as a standby of one that has the same password."""
+        self.kill()
+        shutil.rmtree(self.directory / "data")
+        self._copy(primary)
+        self.restart()
+
+    def _copy(self, primary: PostgresServer) -> None:
+        source = f"--dbname={primary.url}?application_name={_STANDBY}"
+        self._run("pg_basebackup", source, "--pgdata=data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync")
+
+    def _run(self, program: str, *arguments: str) -> None:
+        command = [str(self._programs / program), *arguments]
+        result = subprocess.run(command, cwd=self.directory, env={}, capture_output=True, text=True, **self._account)
+        if result.returncode:
+            raise NodeFailed(f"{program} failed: {result.stderr}")
 
     def _prepare(self) -> list[str]:
         data = f"{self.directory}/data"
-        command = [str(self._programs / "initdb"), data, "--username=postgres", "--auth=md5", "--no-sync"]
-        command += ["--encoding=UTF8", "--locale=C", f"--pwfile={self._write('password', self.password)}"]
-        result = subprocess.run(command, cwd=self.directory, env={}, capture_output=True, text=True, **self._account)
-        if result.returncode:
-            raise NodeFailed(f"initdb failed: {result.stderr}")
+        if self._primary is None:
+            options = ["--username=postgres", "--auth=md5", "--no-sync", "--encoding=UTF8", "--locale=C"]
+            self._run("initdb", data, *options, f"--pwfile={self._write('password', self.password)}")
+        else:
+            self._copy(self._primary)
         settings = {
             "listen_addresses": "127.0.0.1", "port": self.port, "unix_socket_directories": "",
             "dynamic_shared_memory_type": "mmap", **self._settings,
@@ -183,6 +212,49 @@ class PostgresServer(_Server):
             "REVOKE ALL ON SCHEMA public FROM PUBLIC"
         )
         return self.store_url(name).replace("//postgres:", f"//{name}:")
+
+
+class PostgresPair:
+    """A primary and its standby, inside a ``with`` block. A failover swaps the two attributes."""
+
+    def __init__(self, settings: Mapping[str, object] | None = None, *, is_synchronous: bool = True) -> None:
+        names = _STANDBY if is_synchronous else ""
+        replication = {"synchronous_standby_names": names, "wal_retrieve_retry_interval": "100ms", "wal_keep_size": 256}
+        self.primary = PostgresServer({**replication, **(settings or {})})
+        self.standby = self.primary.standby()
+
+    def __enter__(self) -> PostgresPair:
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self.primary)
+            stack.enter_context(self.standby)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._stack.close()
+
+    def with_both_hosts(self, url: str) -> str:
+        """Return a URL of the primary with the standby as its second host."""
+        host = f"127.0.0.1:{self.primary.port}"
+        return url.replace(f"@{host}/", f"@{host},127.0.0.1:{self.standby.port}/")
+
+    def catch_up(self) -> None:
+        """Wait until the standby has applied all that the primary has written."""
+        query = f"SELECT pg_last_wal_replay_lsn() >= '{self.primary.sql('SELECT pg_current_wal_lsn()')}'"
+        deadline = time.monotonic() + START_SECONDS
+        while self.standby.sql(query) != "t":
+            if time.monotonic() > deadline:
+                raise NodeFailed(f"the standby has not caught up within {START_SECONDS:g} s")
+            time.sleep(0.02)
+
+    def fail_over(self) -> None:
+        """Kill the primary, promote the standby with whatever it has received, and give it a new standby."""
+        self.primary.kill()
+        if self.standby._process is None:
+            self.standby.restart()
+        self.standby.promote()
+        self.primary, self.standby = self.standby, self.primary
+        self.standby.follow(self.primary)
 
 
 class PgBouncer(_Server):
