@@ -122,11 +122,13 @@ class Transfer:
             )
         return await self._copy(store, self._resized(app.components), target, app)
 
-    async def adopt(self, target: Place) -> None:
+    async def adopt(self, target: Place, *, is_renamed: bool = False) -> None:
         """Hand the state in a database to the target's cluster, and shut out the workers of the former one."""
         app, catalog = target.app, target.catalog
         if catalog is None:
             raise InvalidArgument("no database to adopt: pass its URL with --store")
+        if is_renamed:
+            await catalog.follow_rename()
         registration = await catalog.find()
         if registration is None:
             raise ConfigError(f"{target.shown} has no state of an app {app.name!r}: check the name and the schema")

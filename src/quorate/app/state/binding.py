@@ -4,7 +4,8 @@ The row ``store`` of the app records the store. An app that has run without this
 
 A database and a cluster know each other by random ids, because both can have many URLs. The first worker registers the
 app in the database, records that in the cluster, and then enters the cluster in the database. Each step keeps what a
-faster worker has written, and any worker completes the steps of one that died.
+faster worker has written, and any worker completes the steps of one that died. A copy of the database has the same
+ids; whereabouts.py tells it from the original.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -23,6 +24,7 @@ from quorate.app.model.slots import Declaration
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.state.store import StateStore
+from quorate.app.state.whereabouts import Whereabouts, current_revision
 from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError, Unsupported
 
@@ -66,6 +68,16 @@ class Binding(NamedTuple):
     client: Client
     app: str
     record: Record
+    whereabouts: Whereabouts | None = None
+    """Only for a database."""
+
+    def on_went_back(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` whenever the database has lost commits of this worker.
+
+        The store refuses all present epochs from then on, so the worker has to drop its slots and claim them again.
+        """
+        if self.whereabouts is not None:
+            self.whereabouts.went_back = callback
 
     async def check(self) -> None:
         """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.
@@ -76,6 +88,8 @@ class Binding(NamedTuple):
         check_finished(self.app, record)
         if record != self.record:
             raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
+        if self.whereabouts is not None:
+            await self.whereabouts.check()
 
 
 @contextlib.asynccontextmanager
@@ -107,11 +121,14 @@ async def open_store(
         if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
             raise other_cluster(app, catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
-        if registration.components != declarations or not registration.is_complete:
-            await catalog.declare(record.cluster, declarations)
+        await catalog.upgrade()
         postgres = catalog.open_store(registration, record.cluster)
         try:
-            yield Binding(postgres, client, app, record)
+            whereabouts = Whereabouts(client, app, record.cluster, catalog, postgres.continuity)
+            await postgres.continuity.attach(whereabouts.follow)
+            if registration.components != declarations or not registration.is_complete:
+                await catalog.declare(record.cluster, declarations)
+            yield Binding(postgres, client, app, record, whereabouts)
         finally:
             await postgres.close()
 
@@ -206,10 +223,8 @@ async def _register_first(client: Client, app: str, catalog: Catalog) -> Record:
 
 async def _check_epochs(client: Client, app: str, highest_epoch: int) -> None:
     """Refuse a cluster whose revisions have gone back, as after a restore of etcd: it could take no slot."""
-    if highest_epoch:
-        probe = op.put(f"{RECORD}-opened", secrets.token_bytes(8))  # only a write tells the revision of every service
-        if (await commit_with_reserve(client.transaction().then(probe))).revision < highest_epoch:
-            raise ConfigError(
-                f"the store of the app {app} has later epochs than this cluster, which may have been restored from a "
-                f"backup: stop all workers and run `quorate app adopt {app}`"
-            )
+    if highest_epoch and await current_revision(client) < highest_epoch:
+        raise ConfigError(
+            f"the store of the app {app} has later epochs than this cluster, which may have been restored from a "
+            f"backup: stop all workers and run `quorate app adopt {app}`"
+        )

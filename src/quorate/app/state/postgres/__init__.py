@@ -2,12 +2,14 @@
 
 ::
 
-    url.py        the URL of a store, and its form without credentials
-    database.py   connections, time limits, and the meaning of each error
-    schema.py     the tables and the functions that use them
-    catalog.py    creates the tables; the apps of a schema, and the cluster of each
-    batcher.py    turns requests that arrive together into one statement
-    store.py      the StateStore
+    url.py         the URL of a store, and its form without credentials
+    pool.py        connections: several hosts, idle ones, and a server's limit
+    database.py    statements, time limits, and the meaning of each error
+    schema.py      the tables, the functions that use them, and their upgrade
+    catalog.py     creates and upgrades the tables; the apps of a schema, and the cluster of each
+    continuity.py  notices a new server, and whether it has lost commits
+    batcher.py     turns requests that arrive together into one statement
+    store.py       the StateStore
 """
 
 from quorate.errors import ConfigError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -10,10 +11,10 @@ import msgspec
 
 from quorate.app.model.slots import Declaration
 from quorate.app.state.postgres.database import Database
-from quorate.app.state.postgres.schema import CREATE, VERSION
+from quorate.app.state.postgres.schema import CREATE, REWRITE, UPGRADE, UPGRADES, VERSION
 from quorate.app.state.postgres.store import PostgresStore
 from quorate.app.state.postgres.url import parse_url
-from quorate.errors import QuorateError, Unsupported
+from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unsupported
 
 __all__ = ["Catalog", "Registration"]
 
@@ -49,18 +50,69 @@ class Catalog:
         """Return the store of the app, which works while the app is assigned to ``cluster``."""
         return PostgresStore(self._database, registration.number, cluster)
 
-    async def _has_tables(self) -> bool:
-        url = self._database.url
-        query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'quorate_version'"
-        if not await self._database.fetch(query, url.schema):
+    async def _has_table(self, name: str) -> bool:
+        query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2"
+        return bool(await self._database.fetch(query, self._database.url.schema, name))
+
+    async def _has_tables(self, *, may_be_renamed: bool = False) -> bool:
+        """Return whether the tables exist. Raises if this release must not use them."""
+        if not await self._has_table("quorate_version"):
             return False
         [(version,)] = await self._database.fetch("SELECT max(version) FROM {schema}.quorate_version")
         if version != VERSION:
             raise Unsupported(
-                f"the tables of the store {url.shown} have version {version}, and this release supports version "
+                f"the tables of the store {self.shown} have version {version}, and this release supports version "
                 f"{VERSION}: upgrade Quorate"
             )
+        if not may_be_renamed and (former := await self._former_name()):
+            raise ConfigError(
+                f"the schema of the store {self.shown} was renamed, and its functions would still act on the schema "
+                f"{former}: rename it back, or run `quorate app adopt {self._app} --renamed`"
+            )
         return True
+
+    async def _former_name(self) -> str | None:
+        """Return the schema that the functions name in their text, unless it is their own."""
+        schema = self._database.url.schema
+        query = (
+            "SELECT prosrc FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace "
+            "WHERE nspname = $1 AND proname = 'quorate_check'"
+        )
+        for (source,) in await self._database.fetch(query, schema):
+            match = re.search(r'"([^"]+)"\.quorate_apps', source)
+            if match is not None and match[1] != schema:
+                return match[1]
+        return None
+
+    async def _upgrades(self) -> int:
+        if not await self._has_table("quorate_upgrades"):
+            return 0
+        return (await self._database.fetch("SELECT max(number) FROM {schema}.quorate_upgrades"))[0][0] or 0
+
+    async def upgrade(self) -> None:
+        """Upgrade the tables of an earlier release. Raises AccessDenied with the statement if this role may not."""
+        if await self._upgrades() >= UPGRADES:
+            return
+        try:
+            await self._database.fetch(UPGRADE)
+        except AccessDenied:
+            raise AccessDenied(
+                f"the tables of the store {self.shown} need an upgrade, which takes their owner's role and the right "
+                "CREATE on the schema. Start one worker with such a role, or have an administrator run this "
+                f"statement; running workers can go on:\n{self._database.expand(UPGRADE)};"
+            ) from None
+        except (ConfigError, Rejected):
+            if await self._upgrades() < UPGRADES:  # above READ COMMITTED, the statement misses another worker's upgrade
+                raise
+
+    async def follow_rename(self) -> None:
+        """Make the functions of a renamed schema act on that schema."""
+        if await self._has_tables(may_be_renamed=True) and await self._former_name():
+            if (upgrades := await self._upgrades()) > UPGRADES:
+                raise Unsupported(
+                    f"a later release has made upgrade {upgrades} of the store {self.shown}: use that one"
+                )
+            await self._database.fetch(REWRITE)
 
     async def find(self) -> Registration | None:
         """Return the registration, or None. Writes nothing."""

@@ -3,18 +3,26 @@
 Functions keep their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when it
 has millions of rows, so the settings and the form of each query leave the planner only the index.
 
-Any change here needs a new ``VERSION``, and a step that upgrades existing schemas.
+Workers of Quorate 0.2.0 refuse any ``VERSION`` but 1, and use its columns and signatures. A change that keeps those is
+an *upgrade*: it raises ``UPGRADES``, and extends ``UPGRADE``.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CREATE", "OTHER_OWNER", "OTHER_VERSION", "VERSION"]
+__all__ = [
+    "CREATE", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "REWRITE", "UPGRADE", "UPGRADES", "VERSION",
+    "WRITER_DAYS",
+]  # fmt: skip
 
 VERSION: Final = 1
+UPGRADES: Final = 1
+WRITER_DAYS: Final = 30
+"""How long a row of ``quorate_writers`` stays after its last write."""
 OTHER_VERSION: Final = "QR001"
 OTHER_OWNER: Final = "QR002"
+OTHER_SERVER: Final = "QR003"
 
 _TABLES: Final = """
 CREATE TABLE {schema}.quorate_version (version integer PRIMARY KEY);
@@ -190,14 +198,6 @@ END $$;
 # Writes are procedures that commit by themselves. A plain statement commits only when the client's Sync message
 # arrives, so a client that is paused before the last five bytes of its request would keep its locks.
 _WRITES: Final = """
-CREATE FUNCTION {schema}.quorate_begin() RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    PERFORM set_config('lock_timeout', '5s', true);
-    IF current_setting('synchronous_commit') = 'off' THEN
-        PERFORM set_config('synchronous_commit', 'on', true);
-    END IF;
-END $$;
-
 -- Raises the epochs of slots, and returns them. Callers sort slots, so that all lock them in the same order.
 CREATE PROCEDURE {schema}.quorate_take(
     _app integer, _cluster text, _components text[], _slots text[], INOUT _epochs bigint[]
@@ -367,19 +367,153 @@ _READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read
         SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     END IF;"""
 
-CREATE: Final = f"""
-DO $create$ BEGIN
-    PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}'));  -- first workers start together
-    IF EXISTS (
-        SELECT FROM pg_tables WHERE '"' || schemaname || '"' = '{{schema}}' AND tablename = 'quorate_version'
-    ) THEN
+# An error message quotes the upgrade on one line, so its SQL has no comments.
+#
+# quorate_begin    lets the client see the warning about a standby that has not confirmed the commit
+# quorate_server   identifies one run of one server with one copy of the tables; while it lasts, no commit gets lost
+# quorate_place    identifies a copy of the tables; standbys share it, and a restored dump does not
+# quorate_on       returns its second argument, or raises if the first is not this server
+# quorate_count    records the number of a write in that write's transaction; see continuity.py
+_UPGRADED: Final = """
+CREATE FUNCTION {schema}.quorate_begin() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM set_config('lock_timeout', '5s', true), set_config('client_min_messages', 'warning', true);
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_server() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN concat_ws(
+        '/', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+        (SELECT oid FROM pg_database WHERE datname = current_database()), to_regclass('{schema}.quorate_apps')::oid
+    );
+END $$;
+
+CREATE FUNCTION {schema}.quorate_place() RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    _tables text := substring({schema}.quorate_server() FROM '/.*');
+BEGIN
+    RETURN (SELECT system_identifier FROM pg_control_system()) || _tables;
+EXCEPTION WHEN insufficient_privilege OR feature_not_supported THEN
+    RETURN _tables;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_on(_server text, _cluster text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    IF _server <> {schema}.quorate_server() THEN
+        RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
+    END IF;
+    RETURN _cluster;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_count(_server text, _writer text, _number bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM {schema}.quorate_begin(), {schema}.quorate_on(_server, '');
+    INSERT INTO {schema}.quorate_writers AS w VALUES (_writer, _number, now())
+    ON CONFLICT (writer) DO UPDATE SET number = greatest(w.number, _number), written_at = now();
+    IF _number = 1 THEN
+        DELETE FROM {schema}.quorate_writers WHERE writer IN (
+            SELECT writer FROM {schema}.quorate_writers WHERE written_at < now() - interval '{writer_days} days'
+            FOR UPDATE SKIP LOCKED
+        );
+    END IF;
+END $$;
+
+CREATE PROCEDURE {schema}.quorate_take(
+    INOUT _result bigint[], _server text, _writer text, _number bigint,
+    _app integer, _cluster text, _components text[], _slots text[], _epochs bigint[]
+) LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    PERFORM {schema}.quorate_count(_server, _writer, _number);
+    _result := _epochs;
+    CALL {schema}.quorate_take(_app, _cluster, _components, _slots, _result);
+END $$;
+
+CREATE PROCEDURE {schema}.quorate_commit(
+    INOUT _accepted boolean[], _server text, _writer text, _number bigint,
+    _app integer, _cluster text, _components text[], _slots text[], _keys bytea[],
+    _epochs bigint[], _versions bigint[], _new_versions bigint[], _heads bytea[],
+    _numbers bigint[], _entry_components text[], _entry_keys bytea[], _kinds text[], _entry_slots text[],
+    _names bytea[], _values bytea[], _dues float8[]
+) LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    PERFORM {schema}.quorate_count(_server, _writer, _number);
+    CALL {schema}.quorate_commit(
+        _accepted, _app, _cluster, _components, _slots, _keys, _epochs, _versions, _new_versions, _heads,
+        _numbers, _entry_components, _entry_keys, _kinds, _entry_slots, _names, _values, _dues
+    );
+END $$;
+"""
+
+# Whichever role upgrades, the additions get the owner and the grants of the existing tables.
+_UPGRADE: Final = """
+DECLARE
+    _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);
+    _command text;
+BEGIN
+    CREATE TABLE {schema}.quorate_upgrades (number integer PRIMARY KEY);
+    INSERT INTO {schema}.quorate_upgrades VALUES (1);
+    CREATE TABLE {schema}.quorate_writers (
+        writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
+    ) WITH (fillfactor = 20);
+    {upgraded}
+    FOR _command IN
+        SELECT format(
+            'GRANT %s ON {schema}.quorate_upgrades, {schema}.quorate_writers TO %s', privilege_type,
+            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+        ) FROM aclexplode(_heads.relacl)
+        UNION ALL SELECT format('ALTER TABLE {schema}.%s OWNER TO %s', name, _heads.relowner::regrole)
+        FROM unnest(ARRAY['quorate_upgrades', 'quorate_writers']) name
+        UNION ALL SELECT format('ALTER ROUTINE %s OWNER TO %s', oid::regprocedure, _heads.relowner::regrole)
+        FROM pg_proc WHERE pronamespace = _heads.relnamespace AND proowner <> _heads.relowner
+            AND starts_with(proname, 'quorate_')
+    LOOP
+        EXECUTE _command;
+    END LOOP;
+END;
+""".replace("{upgraded}", _UPGRADED)
+
+
+def _exclusively(body: str) -> str:
+    """Return one statement that runs ``body`` while no other process changes the schema. Workers start together."""
+    statement = (
+        f"DO $do$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}')); {body} END $do$"
+    )
+    for placeholder, text in (
+        ("{settings}", _SETTINGS),
+        ("{read_committed}", _READ_COMMITTED),
+        ("{writer_days}", str(WRITER_DAYS)),
+        ("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
+        ("CREATE PROCEDURE", "CREATE OR REPLACE PROCEDURE"),
+    ):
+        statement = statement.replace(placeholder, text)
+    return statement
+
+
+def _has_table(name: str) -> str:
+    return f"""EXISTS (SELECT FROM pg_tables WHERE '"' || schemaname || '"' = '{{schema}}' AND tablename = '{name}')"""
+
+
+CREATE: Final = _exclusively(f"""
+    IF {_has_table("quorate_version")} THEN
         RETURN;
     END IF;
     -- IF NOT EXISTS would need the right to create schemas even if this one exists.
     IF NOT EXISTS (SELECT FROM pg_namespace WHERE '"' || nspname || '"' = '{{schema}}') THEN
         CREATE SCHEMA {{schema}};
     END IF;
-    {_TABLES}{_CHECK}{_READS}{_WRITES}
-END $create$
-""".replace("{settings}", _SETTINGS).replace("{read_committed}", _READ_COMMITTED)
+    {_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE}
+""")
 """One statement that creates everything, unless it exists."""
+
+_UPGRADE_ONCE: Final = f"IF NOT {_has_table('quorate_upgrades')} THEN {_UPGRADE} END IF;"
+
+UPGRADE: Final = " ".join(_exclusively(_UPGRADE_ONCE).split())
+"""One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers go on meanwhile."""
+
+REWRITE: Final = _exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}")
+"""One statement that makes the functions of a renamed schema use its new name."""

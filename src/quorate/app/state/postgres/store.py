@@ -8,14 +8,16 @@ still remembers the tombstone can go on.
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote, unquote
 
-from quorate.app.model.slots import Slot, SlotId
+from quorate.app.model.slots import Slot, SlotId, claim_key
 from quorate.app.state.postgres.batcher import Batcher
+from quorate.app.state.postgres.continuity import Continuity
 from quorate.app.state.postgres.database import Database
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
 from quorate.errors import LimitExceeded, Moved
@@ -26,16 +28,10 @@ LANES: Final = 2
 """The most groups of commits in flight. A slot has one lane: overlapping shared locks could starve its next owner."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 DUE_PAGE_ROWS: Final = 250
+_NO_EPOCH: Final = -1
+"""Below every stored epoch."""
 
 _Columns: TypeAlias = tuple[Any, ...]
-
-
-def _parameters(count: int) -> str:
-    return ", ".join(f"${number + 1}" for number in range(count))
-
-
-_COMMIT: Final = f"CALL {{schema}}.quorate_commit(NULL, {_parameters(17)})"
-_TAKE: Final = f"CALL {{schema}}.quorate_take({_parameters(5)})"
 
 
 @final
@@ -46,23 +42,22 @@ class PostgresStore:
     value_max = 8 << 20
 
     def __init__(self, database: Database, app: int, cluster: str) -> None:
-        self._database = database
-        self._owner = (app, cluster)
+        self.continuity: Final = Continuity(database, app, cluster)
         self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
         self._scans: Batcher[_Columns, list[Entry]] = Batcher(self._scan_group)
-        self._lanes: list[Batcher[Commit, int]] = [Batcher(self._commit_group) for _ in range(LANES)]
+        self._lanes: list[Batcher[Commit, int]] = [
+            Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(LANES)
+        ]
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
         batchers: list[Batcher[Any, Any]] = [self._takes, self._loads, self._gets, self._scans, *self._lanes]
-        for batcher in batchers:
-            await batcher.close()
+        await asyncio.gather(*(batcher.close() for batcher in batchers), self.continuity.close())
 
     async def _select(self, function: str, *arguments: object) -> list[Any]:
-        query = f"SELECT * FROM {{schema}}.quorate_{function}({_parameters(2 + len(arguments))})"
-        return await self._database.fetch(query, *self._owner, *arguments)
+        return await self.continuity.select(function, *arguments)
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
         """See :class:`StateStore`."""
@@ -70,9 +65,25 @@ class PostgresStore:
 
     async def _take_group(self, requests: list[tuple[str, str, int]]) -> list[Moved | None]:
         ordered = sorted(requests)
-        [(epochs,)] = await self._database.fetch(_TAKE, *self._owner, *zip(*ordered, strict=True))
-        stale = {request for request, epoch in zip(ordered, epochs, strict=True) if epoch > request[2]}
+        components, slots, epochs = zip(*ordered, strict=True)
+
+        def arguments() -> _Columns:
+            return components, slots, [max(epoch, 0) for epoch in self._fenced(components, slots, epochs)]
+
+        stored = await self.continuity.write("take", "take", arguments)
+        outcomes = zip(ordered, stored, self._fenced(components, slots, epochs), strict=True)
+        stale = {request for request, highest, epoch in outcomes if highest > epoch}
         return [Moved("the slot has a later owner") if request in stale else None for request in requests]
+
+    def _fenced(self, components: Sequence[str], slots: Sequence[str], epochs: Sequence[int]) -> Sequence[int]:
+        """Replace the epochs that ended before the server changed. The new server may not know their successors."""
+        fence = self.continuity.fence
+        if fence is None or min(epochs) > fence.revision:
+            return epochs
+        return [
+            epoch if fence.admits(claim_key(component, _decode_slot(slot) or 0), epoch) else _NO_EPOCH
+            for component, slot, epoch in zip(components, slots, epochs, strict=True)
+        ]
 
     # Reading
 
@@ -155,7 +166,7 @@ class PostgresStore:
         )
         return refusal
 
-    async def _commit_group(self, commits: list[Commit]) -> list[int | Moved]:
+    async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:
         now = time.time_ns() // 1000 * 2  # keeps versions growing after a tombstone is gone
         heads: list[_Columns] = []
         results: list[int | Moved] = []
@@ -166,14 +177,18 @@ class PostgresStore:
             heads.append((address.component, slot, address.key, commit.epoch, version, new_version, head, index))
             results.append(new_version)
         heads.sort()  # the order of locks
-        *columns, indexes = zip(*heads, strict=True)
+        components, slots, keys, epochs, *columns, indexes = zip(*heads, strict=True)
         entries = [
             (number, *_entry_prefix(commits[index].address, entry.kind), entry.name, entry.value, entry.due)
             for number, index in enumerate(indexes, 1)
             for entry in commits[index].entries
         ]
-        entry_columns = zip(*entries, strict=True) if entries else [None] * 8
-        [(accepted,)] = await self._database.fetch(_COMMIT, *self._owner, *columns, *entry_columns, is_commit=True)
+        entry_columns = list(zip(*entries, strict=True)) if entries else [None] * 8
+
+        def arguments() -> _Columns:
+            return components, slots, keys, self._fenced(components, slots, epochs), *columns, *entry_columns
+
+        accepted = await self.continuity.write("commit", lane, arguments)
         for index, is_accepted in zip(indexes, accepted, strict=True):
             if not is_accepted:
                 results[index] = Moved("the slot has another owner, or the key has another version")

@@ -1,11 +1,19 @@
-"""The URL of a store in PostgreSQL. No message quotes it, because it may contain a password anywhere."""
+"""The URL of a store in PostgreSQL. No message quotes it, because it may contain a password anywhere.
+
+Users paste URLs that were written for libpq, SQLAlchemy or Prisma. asyncpg would send each option that it does not know
+to the server as a setting, so the options of those clients are translated, dropped or refused here.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
 import re
+import socket
+import ssl
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from quorate.errors import ConfigError
 
@@ -14,20 +22,56 @@ __all__ = ["DatabaseUrl", "parse_url"]
 _HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%-]*)(?::\d{1,5})?"
 _URL: Final = re.compile(
     r"(?i:postgres(?:ql)?(?:\+\w+)?)://(?P<user>[^@/?#\[\]]*@)?"
-    rf"(?P<place>{_HOST}(?:,{_HOST})*(?:/[^@?#&=]*)?)(?:\?(?P<query>[^@#]*))?"
+    rf"(?P<hosts>{_HOST}(?:,{_HOST})*)(?P<path>/[^@?#&=]*)?(?:\?(?P<query>[^@#]*))?"
 )
+
+_ALIASES: Final = {
+    "connection_limit": "connections", "socket_timeout": "timeout", "command_timeout": "timeout",
+    "fallback_application_name": "application_name",
+}  # fmt: skip
+_IGNORED: Final = (
+    "async_fallback", "client_encoding", "gssdelegation", "load_balance_hosts", "max_cacheable_statement_size",
+    "max_cached_statement_lifetime", "max_connection_lifetime", "max_idle_connection_lifetime", "max_protocol_version",
+    "pgbouncer", "pool_timeout", "prepare_threshold", "prepared_statement_cache_size", "sslcompression",
+    "statement_cache_size",
+)  # fmt: skip
+"""Options that tune a pool, cache or feature which the store does not have."""
+_UNSUPPORTED: Final[dict[str, tuple[str, ...]]] = {
+    "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "require_auth": (),
+    "requirepeer": (), "sslcertmode": ("allow",), "sslcrldir": (), "sslidentity": (), "sslsni": ("1",),
+}  # fmt: skip
+"""Protections that asyncpg lacks, each with the values that do not demand it."""
+_SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+_SSL_SPELLINGS: Final = {
+    "ssl": {"true": "require", "1": "require", "false": "disable", "0": "disable"}
+    | {mode: mode for mode in _SSL_MODES},
+    "requiressl": {"1": "require", "0": ""},
+    "sslaccept": {"strict": "verify-full", "accept_invalid_certs": ""},
+    "sslmode": {"": ""} | {spelling: mode for mode in _SSL_MODES for spelling in (mode, mode.replace("-", "_"))},
+}
+_TCP_OPTIONS: Final = {
+    "keepalives_idle": ("TCP_KEEPIDLE", 30), "keepalives_interval": ("TCP_KEEPINTVL", 0),
+    "keepalives_count": ("TCP_KEEPCNT", 0), "tcp_user_timeout": ("TCP_USER_TIMEOUT", 0),
+}  # fmt: skip
+"""Each with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""
+
+_log = logging.getLogger("quorate.app")
 
 
 @dataclass(frozen=True)
 class DatabaseUrl:
-    """A parsed URL. ``dsn`` is for asyncpg, and ``shown`` is for messages and records."""
+    """A parsed URL. ``dsns`` are for asyncpg, one for each host, and ``shown`` is for messages and records."""
 
-    dsn: str = field(repr=False)
+    dsns: tuple[str, ...] = field(repr=False)
     shown: str
     schema: str
     timeout: float
     connect_timeout: float
     connections: int
+    socket_options: tuple[tuple[int, int, int], ...]
+    """Arguments of ``setsockopt``."""
+    files: dict[str, str]
+    """The paths of certificates and keys, by option."""
 
 
 def parse_url(text: str) -> DatabaseUrl:
@@ -42,22 +86,100 @@ def parse_url(text: str) -> DatabaseUrl:
             "invalid store: expected 'cluster' or postgresql://USER:PASSWORD@HOST:PORT/DATABASE?schema=NAME, with "
             "special characters percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #)"
         )
-    options = dict(parse_qsl(match["query"] or "", keep_blank_values=True))
+    options = _read_options(match["query"] or "")
     schema = options.pop("schema", "quorate")
     if not re.fullmatch(r"[\w .-]+", schema) or len(schema.encode()) > 63:
         raise ConfigError("invalid schema in the store's URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
     timeout = _pop_number(options, "timeout", 10.0, least=0.1)
     connect_timeout = _pop_number(options, "connect_timeout", timeout, least=0.1)
     connections = int(_pop_number(options, "connections", 4, least=1))
+    socket_options = _pop_socket_options(options)
+    _translate_security(options)
     public = {name: options[name] for name in ("host", "port", "dbname") if name in options} | {"schema": schema}
+    path = match["path"] or ""
+    shown = f"postgresql://{match['hosts']}{path}?{urlencode(public, safe='/')}"
+    hosts = _pop_hosts(options, match["hosts"])
+    if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
+        options["target_session_attrs"] = "primary"  # the store refuses a standby
     options.setdefault("application_name", "quorate")
-    dsn = f"postgresql://{match['user'] or ''}{match['place']}?{urlencode(options)}"
-    shown = f"postgresql://{match['place']}?{urlencode(public, safe='/')}"
-    return DatabaseUrl(dsn, shown, schema, timeout, connect_timeout, connections)
+    dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
+    files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}
+    return DatabaseUrl(dsns, shown, schema, timeout, connect_timeout, connections, socket_options, files)
 
 
-def _pop_number(options: dict[str, str], name: str, default: float, *, least: float) -> float:
+def _read_options(query: str) -> dict[str, str]:
+    options: dict[str, str] = {}
+    for name, value in parse_qsl(query, keep_blank_values=True):
+        is_list = name in ("host", "port") and name in options  # SQLAlchemy repeats them
+        is_unlimited = name in ("connect_timeout", "socket_timeout") and value == "0"  # every wait has a limit here
+        if name not in _IGNORED and not is_unlimited:
+            options[name] = f"{options[name]},{value}" if is_list else value
+    for alias, name in _ALIASES.items():
+        if alias in options:
+            options.setdefault(name, options.pop(alias))
+    return options
+
+
+def _pop_number(options: dict[str, str], name: str, default: float, *, least: float, most: int = 3600) -> float:
     text = options.pop(name, str(default))
-    if not re.fullmatch(r"\d*\.?\d+", text) or not least <= float(text) <= 3600:
-        raise ConfigError(f"invalid {name} in the store's URL: expected a number from {least} to 3600")
+    if not re.fullmatch(r"\d*\.?\d+", text) or not least <= float(text) <= most:
+        raise ConfigError(f"invalid {name} in the store's URL: expected a number from {least} to {most}")
     return float(text)
+
+
+def _pop_socket_options(options: dict[str, str]) -> tuple[tuple[int, int, int], ...]:
+    settings = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, int(_pop_number(options, "keepalives", 1, least=0, most=1)))]
+    for name, (constant, default) in _TCP_OPTIONS.items():
+        most = {"keepalives_count": 127, "tcp_user_timeout": 2**31 - 1}.get(name, 32767)  # the limits of Linux
+        value = int(_pop_number(options, name, default, least=0, most=most))
+        if value and hasattr(socket, constant):
+            settings.append((socket.IPPROTO_TCP, getattr(socket, constant), value))
+    return tuple(settings)
+
+
+def _translate_security(options: dict[str, str]) -> None:
+    """Express the options for TLS as asyncpg knows them. Of several modes, the strictest applies."""
+    for name, harmless in _UNSUPPORTED.items():
+        if name in options and options.pop(name) not in ("", *harmless):
+            raise ConfigError(
+                f"invalid option {name} in the store's URL: asyncpg cannot enforce it. Remove it, and use "
+                "sslmode=verify-full with sslrootcert=FILE or sslrootcert=system to authenticate the server"
+            )
+    for variable in ("PGCHANNELBINDING", "PGGSSENCMODE", "PGREQUIREAUTH"):
+        if os.environ.get(variable, "") not in ("", "disable", "prefer"):
+            _log.warning("the store ignores %s, which asyncpg cannot enforce: use sslmode=verify-full", variable)
+    if "sslaccept" in options and "sslcert" in options and "sslkey" not in options:  # Prisma's name for the authority
+        options.setdefault("sslrootcert", options.pop("sslcert"))
+    if options.get("sslaccept") == "strict":
+        options.setdefault("sslrootcert", "system")
+    modes = []
+    for name, spellings in _SSL_SPELLINGS.items():
+        if name in options:
+            modes.append(spellings.get(options.pop(name).lower()))
+            if modes[-1] is None:
+                expected = ", ".join(spelling for spelling in spellings if spelling)
+                raise ConfigError(f"invalid {name} in the store's URL: expected one of {expected}")
+    if options.get("sslrootcert") == "system":
+        modes.append("verify-full")  # anyone can get some certificate from a public authority
+        paths = ssl.get_default_verify_paths()
+        options["sslrootcert"] = paths.cafile or paths.openssl_cafile
+    if any(modes):
+        options["sslmode"] = max(filter(None, modes), key=_SSL_MODES.index)
+
+
+def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
+    """Return each host with its port, for a URL. A single host stays where it is, so that asyncpg's defaults apply."""
+    if "hostaddr" in options:
+        raise ConfigError("invalid option hostaddr in the store's URL: remove it, and give the address as the host")
+    hosts = authority.split(",")
+    if not authority:
+        listed = options.get("host") or ("" if "service" in options else os.environ.get("PGHOST", ""))
+        hosts = [quote(host, safe="[]:") for host in listed.split(",")]
+    if len(hosts) == 1:
+        return [authority]
+    options.pop("host", None)
+    ports = (options.pop("port", "") or os.environ.get("PGPORT") or "5432").split(",")
+    if len(ports) not in (1, len(hosts)) or not all(hosts):
+        raise ConfigError("invalid hosts in the store's URL: expected HOST:PORT,HOST:PORT")
+    ports *= len(hosts) // len(ports)
+    return [host if re.search(r":\d+$", host) else f"{host}:{port}" for host, port in zip(hosts, ports, strict=True)]

@@ -122,14 +122,15 @@ def migrate(
 @app_argument
 @store_option
 @click.option("--replace", is_flag=True, help="Abandon another store that APP has used in this cluster.")
+@click.option("--renamed", is_flag=True, help="Make the functions of a renamed schema use its new name.")
 @client_options
-def adopt(name: str, store: str, replace: bool, url: str | None, timeout: float, as_json: bool) -> None:
+def adopt(name: str, store: str, replace: bool, renamed: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Bind the database of APP to this cluster.
 
-    Use it after the previous cluster was lost or replaced. Stop the workers of that cluster first: the database refuses
-    them afterwards. Nothing is copied.
+    Use it after the previous cluster was lost or replaced, or to go on with a restored copy of the database. Stop all
+    workers first: the database refuses them afterwards. Nothing is copied.
     """
-    _run(lambda transfer, target: transfer.adopt(target), name, url, store, timeout, {}, replace)
+    _run(lambda transfer, target: transfer.adopt(target, is_renamed=renamed), name, url, store, timeout, {}, replace)
     report_done(as_json, f"the state of {name} now belongs to this cluster")
 
 

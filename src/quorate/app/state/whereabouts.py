@@ -1,0 +1,171 @@
+"""Keeps the workers of an app on one copy of its database, and their epochs valid when its server changes.
+
+A copy has the ids of its original, so the row ``store-server`` of the app records the server that workers use. A worker
+that starts compares its address and its place with that row:
+
+- Both are the same after a restart or a failover.
+- One differs after a new URL for the same database, or a new database at the same URL, as after ``pg_upgrade``. It may
+  also be a copy, so the worker starts only if no other one serves. Running workers update the row when they follow.
+- Both differ for a restored dump. Only ``quorate app adopt`` makes that the app's database.
+
+This file must not import asyncpg.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, Protocol, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.model.slots import CLAIMS
+from quorate.app.state.reserve import commit_with_reserve
+from quorate.errors import ConfigError, Indeterminate, NotHappened, Unreachable, Unsupported
+
+__all__ = ["Fence", "Server", "Whereabouts", "current_revision"]
+
+SERVER: Final = "store-server"
+
+_log = logging.getLogger("quorate.app")
+
+
+class Server(msgspec.Struct, frozen=True):
+    """The server that has answered."""
+
+    run: str
+    """Changes with each restart, failover and restore."""
+    place: str
+    """Identifies the tables. A standby has the place of its primary."""
+    address: str
+    """The name of the database and the URL, without credentials."""
+
+
+class Fence(NamedTuple):
+    """The claims when the server changed. The new one may have lost the takes that ended all other epochs."""
+
+    revision: int
+    epochs: Mapping[str, int]
+
+    def admits(self, claim: str, epoch: int) -> bool:
+        """Return whether an epoch was current at the change, or has begun since."""
+        return epoch > self.revision or self.epochs.get(claim) == epoch
+
+
+class _Row(msgspec.Struct, frozen=True):
+    cluster: str
+    """The id under which the database knows the cluster. Imports and adoptions change it, and so void the row."""
+    server: Server
+
+
+class _Catalog(Protocol):
+    @property
+    def shown(self) -> str: ...
+    async def find(self) -> object: ...
+
+
+class _Continuity(Protocol):
+    server: Server | None
+    fence: Fence | None
+
+    async def refresh(self) -> None: ...
+
+
+@final
+class Whereabouts:
+    """Judges each server that the store of one worker meets."""
+
+    def __init__(self, client: Client, app: str, cluster: str, catalog: _Catalog, continuity: _Continuity) -> None:
+        self.went_back: Callable[[], object] = lambda: None
+        self._client = client
+        self._app = app
+        self._cluster = cluster
+        self._catalog = catalog
+        self._continuity = continuity
+
+    async def check(self) -> None:
+        """Raise ConfigError if other workers have moved on to another copy of the database."""
+        recorded = (await self._read())[0]
+        if recorded is not None and recorded.place != getattr(self._continuity.server, "place", None):
+            await self._continuity.refresh()
+            if recorded.place != getattr(self._continuity.server, "place", None):
+                raise self._copy_error(recorded)
+
+    async def follow(self, former: Server | None, server: Server, went_back: bool) -> None:
+        """Accept a server, or raise ConfigError. ``former`` is None when the worker starts."""
+        if former is None:
+            await self._record(None, server)
+            return
+        if server.place != former.place:
+            await self._catalog.find()  # refuses a renamed schema
+            if went_back:  # and the restore may not even be complete
+                raise ConfigError(
+                    f"the store {self._catalog.shown} was replaced by a copy that lacks acknowledged commits: put the "
+                    f"original back, or stop all workers and run `quorate app adopt {self._app}`"
+                )
+        try:
+            await self._record(former, server)
+            revision = await current_revision(self._client)
+            claims = [] if went_back else await self._client.range(prefix=CLAIMS)
+        except (NotHappened, Indeterminate) as error:
+            raise Unreachable(
+                f"the store {self._catalog.shown} has a new server, which needs the cluster's consent: {error}"
+            ) from None
+        self._continuity.fence = Fence(revision, {row.key.decode(): row.create_revision for row in claims})
+        if went_back:
+            _log.error(
+                "the store %s went back in time: it has lost commits that it had acknowledged, as after a failover to "
+                "an asynchronous standby. This worker drops its cached state and takes its slots again. Check the "
+                "latest changes of the app %s, and replicate synchronously to prevent this",
+                self._catalog.shown, self._app,
+            )  # fmt: skip
+            self.went_back()
+
+    async def _read(self) -> tuple[Server | None, int]:
+        stored = await self._client.get(SERVER)
+        if stored is None:
+            return None, 0
+        try:
+            row = msgspec.json.decode(stored.value, type=_Row)
+        except msgspec.DecodeError:
+            raise Unsupported(
+                f"the row {SERVER} of the app {self._app} was written by a later version or by hand: upgrade Quorate"
+            ) from None
+        return row.server if row.cluster == self._cluster else None, stored.mod_revision
+
+    async def _record(self, former: Server | None, server: Server) -> None:
+        while True:
+            recorded, revision = await self._read()
+            if recorded is not None:
+                if (recorded.run, recorded.place) == (server.run, server.place):
+                    return
+                if not await self._may_replace(recorded, former, server):
+                    raise self._copy_error(recorded)
+            write = op.put(SERVER, msgspec.json.encode(_Row(self._cluster, server)))
+            if await commit_with_reserve(
+                self._client.transaction().when(op.mod_revision(SERVER) == revision).then(write)
+            ):
+                return
+
+    async def _may_replace(self, recorded: Server, former: Server | None, server: Server) -> bool:
+        if former is not None:
+            return recorded.place in (former.place, server.place)
+        differences = (recorded.place != server.place) + (recorded.address != server.address)
+        return differences == 0 or (differences == 1 and not await self._client.range(prefix=CLAIMS, limit=1))
+
+    def _copy_error(self, recorded: Server) -> ConfigError:
+        return ConfigError(
+            f"the store {self._catalog.shown} is a copy of the database that the workers of the app {self._app} use "
+            f"({recorded.address}): use that one, or stop all workers and run `quorate app adopt {self._app}` with "
+            "the copy"
+        )
+
+
+async def current_revision(client: Client) -> int:
+    """Return a revision that no existing epoch exceeds. Only a write tells the revision of every service."""
+    return (
+        await commit_with_reserve(client.transaction().then(op.put("store-opened", secrets.token_bytes(8))))
+    ).revision
