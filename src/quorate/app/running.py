@@ -241,6 +241,7 @@ class Running:
             excludes_older=is_external,
             check=binding.check,
         )
+        binding.on_went_back(self._end_session)
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))
@@ -252,6 +253,11 @@ class Running:
         background += [watch_health(host), watch_declarations(self.app.name, table, definitions)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
+
+    def _end_session(self) -> None:
+        """Stop serving at once. The worker then drops its slots and their cached state, and joins again."""
+        if self.membership is not None and self.membership._session is not None:
+            self.membership._session.limit(0)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
