@@ -31,7 +31,11 @@ class WorkerReader:
         try:
             return await self._admin.ask_any(request, result)
         except Unreachable as error:
-            raise Unreachable(f"{error}; start one, or let `quorate app` read the database with --store") from None
+            _, is_outage, cause = str(error).partition(": the store ")
+            if is_outage:  # a worker did answer
+                raise Unreachable(f"the store {cause}") from None
+            advice = "" if self._admin.workers() else "start one, or "
+            raise Unreachable(f"{error}; {advice}let `quorate app` read the database with --store") from None
         except LimitExceeded:
             raise LimitExceeded("a value is too large for a worker's answer: pass --store to `quorate app`") from None
 
