@@ -17,8 +17,11 @@ def test_bank_keeps_its_money(url, postgres, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_torture_kills_the_database():
-    options = "--json --store postgres --workloads pipelined_bank --faults database --minutes 0.12 --seed 31"
+@pytest.mark.parametrize(
+    ("store", "kind", "seed"), [("postgres", "database", 31), ("postgres-standby", "promotion", 286)]
+)
+def test_torture_kills_the_database(store, kind, seed):
+    options = f"--json --store {store} --workloads pipelined_bank --faults {kind} --minutes 0.14 --seed {seed}"
     report = json.loads(subprocess.run([*QUORATE, "torture", *options.split()], stdout=subprocess.PIPE).stdout)
     assert report["problems"] == []
-    assert [fault["kind"] for fault in report["faults"]] == ["database"]
+    assert [fault["kind"] for fault in report["faults"]] == [kind]

@@ -47,8 +47,10 @@ DETAIL_LENGTH_MAX = 1500
     "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
 )
 @click.option(
-    "--store", type=click.Choice(["cluster", "postgres"], case_sensitive=False), default="cluster", show_default=True,
-    help="Where components keep their state. postgres starts a temporary server.",
+    "--store", type=click.Choice(["cluster", "postgres", "postgres-standby"], case_sensitive=False), default="cluster",
+    show_default=True, metavar="STORE",
+    help="Where components keep their state: cluster, postgres for a temporary server, or postgres-standby for one "
+         "with a synchronous standby.",
 )  # fmt: skip
 @click.option("--history", type=click.Path(dir_okay=False, path_type=Path), help="Write all operations to this file.")
 @click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw a timeline of the run as SVG.")

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from quorate.errors import NodeFailed, QuorateError, StorageError
 from quorate.testing.child_process import Child, ChildFailed
+from quorate.testing.postgres import PostgresPair, PostgresServer
 from quorate.testing.torture import damage
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.proxy import CLIENT
@@ -248,9 +249,16 @@ class FaultInjector:
     def database(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill, stop or pause the PostgreSQL server that has the state of the app."""
         database = self.workers.database if self.workers else None
-        assert database is not None, "a run without a database has no faults of this kind"
+        assert isinstance(database, PostgresServer), "only a run with a single server has faults of this kind"
         getattr(database, planned.details["how"])()
         return database.resume if planned.details["how"] == "pause" else database.restart
+
+    def promotion(self, planned: PlannedFault, victim: ClusterNode) -> End:
+        """Kill or pause the primary, or stop the standby so that commits stay unconfirmed. Then promote the standby."""
+        pair, how = self.workers.database if self.workers else None, planned.details["how"]
+        assert isinstance(pair, PostgresPair), "only a run with a standby has faults of this kind"
+        getattr(pair.standby if how == "stop" else pair.primary, how)()
+        return pair.fail_over
 
     def transfer(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Transfer the leadership to the follower that has most of the log."""

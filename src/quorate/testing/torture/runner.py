@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorate.errors import ConfigError, QuorateError
-from quorate.testing.postgres import PostgresServer
+from quorate.testing.postgres import PostgresPair, PostgresServer
 from quorate.testing.torture import host
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.convergence import stored_digests
@@ -45,6 +45,7 @@ LOAD_AFTER_SECONDS: Final = 1.5
 JOIN_SECONDS: Final = 60.0
 ERRORS_MAX: Final = 10
 """After so many errors that a workload must not raise, its user stops."""
+DATABASES: Final[dict[str, Callable[[], Any]]] = {"postgres": PostgresServer, "postgres-standby": PostgresPair}
 
 Report = Callable[[str, dict[str, Any]], object]
 
@@ -55,7 +56,8 @@ class Options:
 
     ``seconds`` is the duration of the load. ``faults`` is a list for
     :func:`~quorate.testing.torture.schedule.parse_faults`. An empty ``workloads`` means all of them. ``store`` is where
-    components keep their state: "cluster", or "postgres" for a temporary PostgreSQL server.
+    components keep their state: "cluster", "postgres" for a temporary PostgreSQL server, or "postgres-standby" for one
+    with a synchronous standby.
     """
 
     seed: int
@@ -81,9 +83,10 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
     has_workers = not NEED_WORKERS.isdisjoint(names)
     if has_workers and "worker" in missing:
         raise ConfigError(f"these workloads cannot run: {missing['worker']}")
-    if options.store == "postgres" and importlib.util.find_spec("asyncpg") is None:
+    if options.store in DATABASES and importlib.util.find_spec("asyncpg") is None:
         raise ConfigError("the store postgres needs asyncpg: pip install asyncpg")
     has_victim = {"worker": has_workers, "database": has_workers and options.store == "postgres"}
+    has_victim["promotion"] = has_workers and options.store == "postgres-standby"
     kinds = tuple(kind for kind in kinds if kind not in missing and has_victim.get(kind, True))
     head = {
         "version": __version__, **asdict(options), "history": None, "workloads": names, "kinds": kinds,
@@ -138,7 +141,7 @@ class Run:
         clients = stack.enter_context(contextlib.ExitStack())
         workers = None
         if NEED_WORKERS.intersection(names):
-            database = clients.enter_context(PostgresServer()) if self.options.store == "postgres" else None
+            database = clients.enter_context(DATABASES[store]()) if (store := self.options.store) in DATABASES else None
             workers = clients.enter_context(Workers(self.cluster.url, self.cluster.directory, database))
         settings = Settings(
             self.options.seed, self.options.stale_reads, self.cluster.url, str(workers.ledger) if workers else ""

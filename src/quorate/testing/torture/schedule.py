@@ -26,6 +26,7 @@ FAULTS: Final[dict[str, str]] = {
     "transfer": "a requested leadership transfer",
     "worker": "a worker of an app is killed, stopped cleanly, or paused for longer than its session",
     "database": "PostgreSQL is killed, stopped cleanly, or paused (with --store postgres)",
+    "promotion": "PostgreSQL fails over to its synchronous standby (with --store postgres-standby)",
     "partition": "a partition into a minority and a majority",
     "isolate": "the leader is isolated",
     "one_way": "messages pass in one direction only",
@@ -44,18 +45,20 @@ FAULTS: Final[dict[str, str]] = {
 """Every kind of fault, with a description for users."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
-    "processes": ("kill", "power", "restart", "rolling", "pause", "gil", "holder", "transfer", "worker", "database"),
+    "processes": (
+        "kill", "power", "restart", "rolling", "pause", "gil", "holder", "transfer", "worker", "database", "promotion",
+    ),
     "network": ("partition", "isolate", "one_way", "bridge", "ring", "delay", "loss"),
     "disks": ("slow_sync", "failing_sync", "full_disk", "torn", "flip"),
     "clocks": ("clock",),
     "members": ("membership", "flip"),
-}
+}  # fmt: skip
 """Names for several kinds. ``all`` and ``none`` are two more."""
 
 ALONE: Final = frozenset({"power", "rolling", "flip", "membership", "torn"})
 """Kinds that need a healthy cluster, so no other fault overlaps them."""
 
-BESIDE: Final = {"worker": (1.0, 5.0), "database": (6.0, 30.0)}
+BESIDE: Final = {"worker": (1.0, 5.0), "database": (6.0, 30.0), "promotion": (6.0, 20.0)}
 """Kinds that happen beside those of the cluster, each with the range of the seconds from one fault to the next."""
 REST_SECONDS: Final = (0.6, 2.0)
 """Range of the time after a fault, in which the cluster can recover before the next one."""

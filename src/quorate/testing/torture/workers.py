@@ -8,7 +8,7 @@ from typing import IO, Final
 
 from quorate.errors import NodeFailed, QuorateError
 from quorate.testing.child_process import Child
-from quorate.testing.postgres import PostgresServer
+from quorate.testing.postgres import PostgresPair, PostgresServer
 
 __all__ = ["LEDGER", "Workers"]
 
@@ -21,7 +21,7 @@ LEDGER: Final = "QUORATE_TORTURE_LEDGER"
 class Workers:
     """Processes of :mod:`quorate.testing.torture.components`. A context manager that ends them."""
 
-    def __init__(self, url: str, directory: Path, database: PostgresServer | None = None) -> None:
+    def __init__(self, url: str, directory: Path, database: PostgresServer | PostgresPair | None = None) -> None:
         self.database: Final = database
         self.ledger: Final = directory / "ledger"
         self.children: Final = [
@@ -30,7 +30,10 @@ class Workers:
         self.url = url
         """For workers that start from now on. Running ones learn of new members by themselves."""
         # The variable is always set, so that the workers never use a database of the user.
-        store = "" if database is None else database.store_url()
+        if isinstance(database, PostgresPair):  # the timeout ends waits for the standby, as a role's setting would
+            store = database.with_both_hosts(database.primary.store_url()) + "&statement_timeout=1s"
+        else:
+            store = "" if database is None else database.store_url()
         self._environment = {LEDGER: str(self.ledger), "QUORATE_APP_STORE": store}
         self._log_path: Final = directory / "workers.log"
         self._log: IO[bytes] = self._log_path.open("ab")
