@@ -1,6 +1,7 @@
 """An app that uses every kind of stored row. As a program it is a worker, for ``start_workers``."""
 
 import asyncio
+import subprocess
 import sys
 import time
 
@@ -74,6 +75,13 @@ def deposit(url, store, cents=1, **options):
             return await account("anna").deposit(cents)
 
     return asyncio.run(main())
+
+
+async def command(*arguments):
+    """Run `quorate app` beside the event loop, and return its output on one line."""
+    line = [sys.executable, "-m", "quorate", "app", *arguments]
+    result = await asyncio.to_thread(subprocess.run, line, capture_output=True, encoding="utf-8")
+    return " ".join((result.stdout + result.stderr).split())
 
 
 async def work(url, name, ttl):

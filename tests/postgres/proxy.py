@@ -68,3 +68,29 @@ class Proxy:
             await self.release.wait()
         server.write(request)
         await self.answered.wait()
+
+
+class Firewall(Proxy):
+    """Passes everything on, until :meth:`forget` makes it drop the packets of all present connections."""
+
+    def __init__(self, postgres, store):
+        super().__init__(postgres, store)
+        self._known = set()
+
+    def forget(self):
+        self._known.clear()
+
+    async def _serve(self, requests, client):
+        self._known.add(client)
+        answers, server = await asyncio.open_connection("127.0.0.1", self._port)
+
+        async def forward(reader, writer):
+            with contextlib.suppress(ConnectionError):
+                while data := await reader.read(1 << 16):
+                    if client in self._known:
+                        writer.write(data)
+            if client in self._known:
+                writer.close()
+
+        with contextlib.closing(server):
+            await asyncio.gather(forward(requests, server), forward(answers, client))

@@ -1,4 +1,4 @@
-"""The conformance suite on PostgreSQL: directly, behind PgBouncer, and with a role that is limited to its schema."""
+"""The conformance suite on PostgreSQL: directly, behind PgBouncer, and on each set-up."""
 
 import contextlib
 
@@ -17,6 +17,7 @@ async def bare_store(url, app="shop"):
     with contextlib.closing(Catalog(url, app)) as catalog:
         store = catalog.open_store(await catalog.register(), await catalog.claim("test"))
         try:
+            await store.continuity.refresh()
             yield store
         finally:
             await store.close()
@@ -37,7 +38,12 @@ class TestBehindPgBouncer(TestPostgres):
         self.url, self.app = pgbouncer.store_url(), "shop"
 
 
-class TestLimitedRole(TestPostgres):
+class TestSetups(StateStoreSuite):
     @pytest.fixture(autouse=True)
-    def database(self, postgres):
-        self.url, self.app = postgres.limited_url(), "shop"
+    def database(self, setup):
+        self.setup_database = setup
+
+    @contextlib.asynccontextmanager
+    async def open_store(self):
+        async with self.setup_database() as (url, _), bare_store(url) as store:
+            yield store

@@ -1,0 +1,112 @@
+"""Renamed schemas and copied databases never act on their original, and never serve beside it."""
+
+import asyncio
+import subprocess
+
+import pytest
+
+from cli.running import invoke
+from postgres.ledger import PATIENCE, deposit, make_app
+from postgres.test_upgrade import create_old_tables
+from quorate.errors import ConfigError
+
+pytestmark = pytest.mark.slow
+app, account = make_app()
+
+
+@pytest.fixture
+def adopt(tmp_path):
+    def run(url, store, *options):
+        result = invoke("app", "adopt", "ledger", "--url", url, "--store", store, *options, cwd=tmp_path)
+        return result.exit_code, " ".join(result.output.split())
+
+    return run
+
+
+def database(postgres, name, dump=None):
+    """Create a database anew, and return its URL."""
+    postgres.sql(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)", f"CREATE DATABASE {name}")
+    url = postgres.url.removesuffix("postgres") + name
+    if dump is not None:
+        subprocess.run([postgres._programs / "pg_restore", "--single-transaction", "-d", url], input=dump, check=True)
+    return url
+
+
+def dump_of(postgres, url):
+    return subprocess.run([postgres._programs / "pg_dump", "-Fc", url], stdout=subprocess.PIPE, check=True).stdout
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_renamed_schema_is_refused_until_it_is_adopted_as_such(postgres, url, adopt, is_upgraded):
+    name = f"production_{is_upgraded}".lower()
+    production, staging = postgres.store_url(name), postgres.store_url(f"{name}_staging")
+    if is_upgraded:
+        deposit(f"{url}-former", production, 0)
+    else:
+        create_old_tables(postgres, production)
+        postgres.sql(f"INSERT INTO {name}.quorate_apps (name, identity) VALUES ('ledger', 'old')")
+    postgres.sql(f"ALTER SCHEMA {name} RENAME TO {name}_staging")
+    assert deposit(url, production, 100) == 100
+    with pytest.raises(ConfigError, match=f"was renamed.*act on the schema {name}: .*adopt ledger --renamed"):
+        deposit(f"{url}-staging", staging)
+    code, output = adopt(f"{url}-staging", staging)
+    assert (code, "was renamed" in output) == (2, True)
+    assert adopt(f"{url}-staging", staging, "--renamed")[0] == 0
+    assert (deposit(f"{url}-staging", staging), deposit(url, production)) == (1, 101)
+
+
+def test_restored_dump_is_refused_until_it_is_adopted(postgres, url, adopt):
+    original = database(postgres, "dumped")
+
+    async def main():
+        async with app.run(url, store=original, ttl=PATIENCE):
+            await account("anna").deposit(100)
+            copy = await asyncio.to_thread(lambda: database(postgres, "undumped", dump_of(postgres, original)))
+            with pytest.raises(ConfigError, match=r"is a copy of the database.*dumped.*quorate app adopt ledger"):
+                await asyncio.to_thread(deposit, url, copy)
+            assert await account("anna").deposit(50) == 150
+            return copy
+
+    copy = asyncio.run(main())
+    with pytest.raises(ConfigError, match="is a copy"):
+        deposit(url, copy)
+    assert adopt(url, copy)[0] == 0
+    assert deposit(url, copy) == 101
+    with pytest.raises(ConfigError, match="belongs to another cluster"):
+        deposit(url, original)
+
+
+def test_promoted_clone_does_not_serve_beside_its_original(postgres, url):
+    original = postgres.store_url()
+
+    async def main():
+        async with app.run(url, store=original, ttl=PATIENCE):
+            await account("anna").deposit(100)
+            await asyncio.to_thread(clone.follow, postgres)
+            await asyncio.to_thread(clone.promote)
+            with pytest.raises(ConfigError, match="is a copy"):
+                await asyncio.to_thread(deposit, url, copy)
+
+    with postgres.standby() as clone:
+        copy = original.replace(f":{postgres.port}/", f":{clone.port}/")
+        asyncio.run(main())
+        assert deposit(url, copy) == 101  # a failover to a new address
+
+
+def test_database_that_is_replaced_in_place_is_followed_only_if_it_is_complete(postgres, url):
+    store = database(postgres, "replaced")
+    app, account = make_app(slots=1)  # no other slot is taken while the dump runs
+
+    async def main():
+        async with app.run(url, store=store, ttl=PATIENCE):
+            await account("anna").deposit(100)
+            dump = await asyncio.to_thread(dump_of, postgres, store)
+            await asyncio.to_thread(database, postgres, "replaced", dump)  # as a major upgrade does
+            assert await account("anna").deposit(50) == 150
+            assert await asyncio.to_thread(deposit, url, store, 0, slots=1) == 150
+            await account("anna").deposit(1)
+            await asyncio.to_thread(database, postgres, "replaced", dump)
+            with pytest.raises(ConfigError, match="replaced by a copy that lacks acknowledged commits"):
+                await account("anna").deposit(1)
+
+    asyncio.run(main())
