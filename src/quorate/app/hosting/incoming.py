@@ -125,18 +125,20 @@ class Stream(Incoming):
         return self.around(lambda: self._send_values(self.method.start(component, arguments), state))
 
     async def _send_values(self, values: Any, state: StateView) -> None:
-        async with contextlib.aclosing(values):
-            async for value in values:
-                data = self.seal(value)
-                try:
+        try:
+            async with contextlib.aclosing(values):
+                async for value in values:
+                    data = self.seal(value)
                     await state.wait_until_durable()  # the value may come from an attribute that a call has just set
-                except QuorateError as error:
-                    raise Refused(Indeterminate(str(error))) from None
-                while self._credits <= 0:
-                    self._room = asyncio.Future()
-                    await self._room
-                self._credits -= 1
-                self.send(Reply(self.call.id, data))
+                    while self._credits <= 0:
+                        self._room = asyncio.Future()
+                        await self._room
+                    self._credits -= 1
+                    self.send(Reply(self.call.id, data))
+        except QuorateError as error:
+            if state.refusal is None:
+                raise
+            raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
 
     def add_credit(self, values: int) -> None:
         """The caller accepts further values."""

@@ -29,7 +29,7 @@ class Invocation(Context):
     """A call, read, cast, stream, message, reminder, timer or hook. Its activation decides when it runs."""
 
     __slots__ = (
-        "arrived_at", "busy_seconds", "headers", "info", "is_answered", "is_late", "is_prompt", "is_stream",
+        "arrived_at", "busy_seconds", "headers", "info", "is_answered", "is_late", "is_prompt",
         "is_transaction", "kind", "limit", "line", "observers", "resumed_at", "resumed_seconds", "start_by",
         "started_at", "timeout",
     )  # fmt: skip
@@ -59,7 +59,7 @@ class Invocation(Context):
         self.info: CallInfo | None = None
         """Set if the app has middleware."""
         self.observers: Sequence[Finish] = ()
-        self.is_stream = self.is_transaction = self.is_answered = self.is_late = False
+        self.is_transaction = self.is_answered = self.is_late = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """Run the code."""

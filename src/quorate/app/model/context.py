@@ -84,8 +84,8 @@ class Context:
     """
 
     __slots__ = (
-        "barrier", "call_id", "chain", "deadline", "has_called", "has_written", "is_read", "name", "open_calls",
-        "refusal", "runtime", "task",
+        "barrier", "call_id", "chain", "deadline", "has_called", "has_written", "is_read", "is_stream", "name",
+        "open_calls", "refusal", "runtime", "task",
     )  # fmt: skip
 
     runtime: Runtime
@@ -106,7 +106,7 @@ class Context:
         """Why its writes are refused."""
         self.open_calls = 0
         """How many of its nested idempotent calls may still be running."""
-        self.is_read = self.has_called = self.has_written = False
+        self.is_read = self.is_stream = self.has_called = self.has_written = False
 
 
 current: Final[ContextVar[Context | None]] = ContextVar("quorate.app", default=None)

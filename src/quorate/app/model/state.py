@@ -36,7 +36,10 @@ class StateMap(ABC, Generic[T]):
 
     @abstractmethod
     def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
-        """Yield the keys with a prefix and their values, sorted by key. They are read page by page."""
+        """Yield the keys with a prefix and their values, sorted by key. They are read page by page.
+
+        Raises Rejected if another call clears the map before the last page is read.
+        """
 
 
 class State(ABC):

@@ -34,7 +34,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["BUNDLE", "Batch", "KeyState", "SlotState", "Storage", "TooLarge"]
+__all__ = ["BUNDLE", "Batch", "KeyState", "MapReader", "SlotState", "Storage", "TooLarge"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
@@ -152,12 +152,22 @@ class Batch:
 
 
 @final
+@dataclass(eq=False)
+class MapReader:
+    """An iteration over the items whose names begin with ``generation``."""
+
+    generation: bytes
+    is_cleared: bool = False
+    """Whether the map may have been cleared, so that a sweep deletes these items."""
+
+
+@final
 class KeyState:
     """The state of one key. Its activation shares it with the outbox and with sweeps, which need no activation."""
 
     __slots__ = (
         "_cache", "_in_doubt", "_loading", "_sent_at", "_version", "address", "committed", "failures", "is_loaded",
-        "latest", "queue", "shown", "size", "slot", "transaction", "unused_maps", "users",
+        "latest", "map_readers", "queue", "shown", "size", "slot", "transaction", "unused_maps", "users",
     )  # fmt: skip
 
     def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
@@ -178,6 +188,7 @@ class KeyState:
         """The changes of the running idempotent call."""
         self.unused_maps: dict[str, object] | None = None
         """The maps that a sweep is about to forget. A write removes its map from them."""
+        self.map_readers: weakref.WeakSet[MapReader] | None = None
         self._sent_at = 0.0
         self._version = 0
         self._in_doubt = False
@@ -379,6 +390,9 @@ class KeyState:
     def _receive(self, future: asyncio.Future[int]) -> None:
         batch = self.queue.pop(0)
         self.slot.storage.window.end(self._sent_at, is_commit=True)
+        if self.map_readers:
+            for reader in self.map_readers:
+                reader.is_cleared |= ("sweep", reader.generation) in batch.entries
         try:
             self._version = future.result()
         except (Exception, asyncio.CancelledError) as error:

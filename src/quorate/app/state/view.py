@@ -10,6 +10,7 @@ view becomes *stale*: it refuses all further writes, and the instance is replace
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, TypeVar, final
 from urllib.parse import quote
@@ -22,7 +23,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
 from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import Head
-from quorate.app.state.key import Batch, KeyState
+from quorate.app.state.key import Batch, KeyState, MapReader
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.results import make_room
 from quorate.app.state.store import Entry
@@ -93,9 +94,9 @@ class StateView(State):
         if self.definition.state != "store" and self._is_in_memory():
             schema, value = cls.schema, self._memory
         else:
-            if not self.key.is_loaded:
-                await self.key.load()
             changes = None if self._changes is None else self.transaction()
+            if not self.key.is_loaded or (changes is None and (self._changes or self.pending is not None)):
+                await self.prepare_read()
             if changes is not None and "value" in changes.fields:
                 schema, value = changes.fields["schema"], changes.fields["value"]
             else:
@@ -209,6 +210,13 @@ class StateView(State):
         await self.save(changes)
 
     # Reading in the current context
+
+    async def prepare_read(self) -> None:
+        """Load the key. A stream first waits for the writes so far, which may have been published to a feed."""
+        context = current.get()
+        if context is not None and context.is_stream and (self._changes or self.pending is not None):
+            await self.wait_until_durable()
+        await self.key.load()
 
     def transaction(self) -> Changes | None:
         """Return the changes of the open transaction, if the current context belongs to it."""
@@ -370,7 +378,7 @@ class _Map(StateMap[T]):
 
     async def get(self, key: str, *, default: T | None = None) -> Any:
         view = self._view
-        await view.key.load()
+        await view.prepare_read()
         name, changes = self._entry_name(view.head(), key), view.transaction()
         entry = None if changes is None else changes.entries.get(("item", name))
         entry = entry or await view.key.get("item", name, pending=view.sees_pending())
@@ -416,18 +424,25 @@ class _Map(StateMap[T]):
         await self._view.save(changes)
 
     async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
-        await self._view.key.load()
-        head = self._view.head()
-        skip, start = len(self._entry_name(head, "")), self._entry_name(head, prefix)
+        await self._view.prepare_read()
+        head, state = self._view.head(), self._view.key
+        reader = MapReader(self._entry_name(head, ""))
+        readers = state.map_readers = state.map_readers or weakref.WeakSet()  # an iteration may be left unfinished
+        readers.add(reader)
+        start = self._entry_name(head, prefix)
         end = prefix_end(start)
         while start < end:
             unsaved = self._unsaved()  # first, because a commit that ends during the scan leaves the queue
-            page = await self._view.key.scan("item", start, end, PAGE_ITEMS)
+            page = await state.scan("item", start, end, PAGE_ITEMS)
+            if reader.is_cleared:
+                raise Rejected(
+                    f"the map {self._name!r} of {state.shown} was cleared while items() was reading it: start again"
+                )
             stop = page[-1].name + b"\0" if len(page) == PAGE_ITEMS else end
             page += [entry for entry in unsaved.values() if entry.kind == "item" and start <= entry.name < stop]
             for name, data in sorted({entry.name: entry.value for entry in page}.items()):
                 if data is not None:
-                    key = name[skip:].decode()
+                    key = name[len(reader.generation) :].decode()
                     yield key, self._decode(key, data)
             start = stop
 
