@@ -15,7 +15,7 @@ from app.rig import PATIENCE, Counter, Gate, end_session, rigged, until
 from quorate import ConfigError, InvalidArgument, Moved, NoQuorum, Overloaded, Unreachable
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.state import Inspector
-from quorate.app.hosting import agenda, backlog, courier, orphans, outbox, reminders
+from quorate.app.hosting import agenda, courier, orphans, outbox, queues, reminders
 from quorate.app.state import view
 from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
@@ -71,9 +71,9 @@ async def check_unrelated_work_arrives(sender, inbox):
 
 @pytest.fixture
 def few_hints(monkeypatch):
-    for module in agenda, backlog:
+    for module in agenda, queues:
         monkeypatch.setattr(module, "HINTS_MAX", 40)
-    monkeypatch.setattr(backlog, "RUNNING_MAX", 100)
+    monkeypatch.setattr(queues, "RUNNING_MAX", 100)
 
 
 @pytest.mark.usefixtures("few_hints")

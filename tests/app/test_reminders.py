@@ -19,7 +19,7 @@ from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
-from quorate.app.hosting import agenda, backlog, host
+from quorate.app.hosting import agenda, host, queues
 from quorate.testing import run_app
 
 app = q.App("reminders")
@@ -183,7 +183,7 @@ async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
     keys: int, names: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agenda, "HINTS_MAX", 8)
-    monkeypatch.setattr(backlog, "HINTS_MAX", 8)
+    monkeypatch.setattr(queues, "HINTS_MAX", 8)
     app, delivered, sizes = q.App("many"), [], []
     delays = (10, 100, 86_400)
 

@@ -27,7 +27,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterab
 from typing import Final, Literal, TypeAlias, final
 
 from quorate.app.hosting.agenda import Agenda
-from quorate.app.hosting.backlog import Backlog, Queue
+from quorate.app.hosting.queues import Backlog, Queue
 from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
 from quorate.app.hosting.outbox import Outbox, receiver_of
 from quorate.app.hosting.owned import OwnedSlot
