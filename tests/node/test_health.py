@@ -6,15 +6,17 @@ import contextlib
 import http.client
 import json
 import logging
+import select
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from quorate.errors import ConfigError, NodeFailed, NoQuorum
-from quorate.node.health import THREADS_MAX, Health
+from quorate.node.health import WAITING_MAX, Health
 from quorate.node.metrics import metrics_available, metrics_text
 
 PATIENCE = 20.0
@@ -97,12 +99,33 @@ def test_slow_callers_do_not_block_others(port: int) -> None:
     """Otherwise a healthy node that does not answer its probe would be restarted."""
     with contextlib.ExitStack() as connections:
         silent = []
-        for _ in range(2 * THREADS_MAX):
+        for _ in range(2 * WAITING_MAX):
             silent.append(connections.enter_context(socket.create_connection(("127.0.0.1", port), timeout=PATIENCE)))
             silent[-1].sendall(b"GET /live")
-        assert silent[0].recv(100) == b""  # closed to make room for later connections
+        with contextlib.suppress(ConnectionResetError):
+            assert silent[0].recv(100) == b""  # closed to make room for later connections
         for _ in range(3):
             assert fetch(port, "/live")[0] == 200
+
+
+def test_probe_whose_request_is_late_survives_more_connections_than_there_are_threads(port: int) -> None:
+    with contextlib.ExitStack() as connections:
+        probe, *_ = (
+            connections.enter_context(socket.create_connection(("127.0.0.1", port), timeout=PATIENCE))
+            for _ in range(WAITING_MAX - 1)
+        )
+        assert fetch(port, "/live")[0] == 200  # so all of them have been accepted
+        probe.sendall(b"GET /live HTTP/1.1\r\n\r\n")
+        assert probe.recv(100).startswith(b"HTTP/1.0 200")
+
+
+def test_request_that_never_ends_is_closed(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.node.health.PATIENCE_SECONDS", 0.2)
+    deadline = time.monotonic() + PATIENCE
+    with socket.create_connection(("127.0.0.1", port)) as connection, contextlib.suppress(ConnectionError):
+        while not select.select([connection], [], [], 0.05)[0]:
+            assert time.monotonic() < deadline
+            connection.sendall(b"G")
 
 
 def test_internal_error_is_logged_but_a_lost_caller_is_not(

@@ -4,6 +4,7 @@
 
     server          routes, rendering, and the last good copy of each page
     guard           token, Host and Origin
+    connections     how many may be open, and for how long without a request
     actions         all that the console can change
     cluster, apps, coordination      what the pages show
     display         numbers, times and charts

@@ -26,6 +26,7 @@ from quorate.app.admin.state import Document
 from quorate.console.actions import plan_action
 from quorate.console.apps import Apps
 from quorate.console.cluster import Monitor, Survey
+from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
 from quorate.console.display import FILTERS, link
 from quorate.console.guard import Guard
@@ -58,7 +59,7 @@ async def open_server(
             yield uvicorn.Server(
                 uvicorn.Config(
                     app, lifespan="off", ws="none", log_config=None, access_log=False, proxy_headers=False,
-                    server_header=False, timeout_graceful_shutdown=5,
+                    server_header=False, timeout_graceful_shutdown=5, http=bounded_protocol(), backlog=BACKLOG,
                 )
             )  # fmt: skip
     finally:

@@ -10,13 +10,15 @@ The server uses a node only through three functions, one for each path.
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import logging
+import selectors
 import socket
-import sys
 import threading
+import time
 from collections.abc import Callable, Mapping
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from types import TracebackType
 from typing import Any, Final, final
 
@@ -28,9 +30,13 @@ from quorate.storage.descriptors import socket_above_standard
 __all__ = ["Health"]
 
 THREADS_MAX: Final = 16
-"""Connections at once. One more closes the connection that has waited longest without a request."""
+"""Requests that are answered at once. The connection of one more is closed."""
+WAITING_MAX: Final = 64
+"""Connections whose request has not arrived. One more closes the one that has waited longest."""
+REQUEST_BYTES_MAX: Final = 32 * 1024
 PATIENCE_SECONDS: Final = 5.0
-"""How long a request may take to arrive."""
+"""How long a whole request may take to arrive, and its answer to leave."""
+POLL_SECONDS: Final = 0.2
 READY_SECONDS: Final = 1.0
 """How long a quorum may take to answer."""
 
@@ -57,22 +63,12 @@ class Health:
     ) -> None:
         where = parse_address(address, any_port=True)
         self._socket = listen_on(where, insecure=True)
-        self._socket.setblocking(True)  # the server waits before it accepts, and accepted sockets must block
         self.live: Final = live
         self.ready: Final = ready
         self.metrics: Final = metrics or (lambda: metrics_text([status()]))
         self.address: Final = str(Address(where.host, self._socket.getsockname()[1]) if where.is_any_port else where)
-        health = self
-
-        class Handler(_Handler):
-            parent = health
-
-        self._server = _Server(("", 0), Handler, bind_and_activate=False)
-        self._server.socket.close()
-        self._server.socket = self._socket
-        self._thread = threading.Thread(
-            target=self._server.serve_forever, args=(0.2,), name="quorate-http", daemon=True
-        )
+        self._server = _Server(self, self._socket)
+        self._thread = threading.Thread(target=self._server.run, name="quorate-http", daemon=True)
 
     def __enter__(self) -> Health:
         self._thread.start()
@@ -81,72 +77,114 @@ class Health:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._server.shutdown()
-        self._server.server_close()
+        self._server.stopping.set()
         self._thread.join()
 
     def __repr__(self) -> str:
         return f"Health({self.address!r}, {'live' if self.live() else 'not live'})"
 
 
-class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-    block_on_close = False
+class _Server:
+    """Collects requests in one thread, so that an idle connection costs no thread and delays no probe."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.lock = threading.Lock()
-        self.open = 0
-        self.silent: dict[Any, None] = {}  # connections without a request yet, the oldest first
+    def __init__(self, health: Health, listener: socket.socket) -> None:
+        self.stopping = threading.Event()
+        self._health = health
+        self._listener = listener
+        self._selector = selectors.PollSelector()
+        self._waiting: dict[socket.socket, tuple[float, bytearray]] = {}
+        """The deadline of each connection and what it has sent, the oldest first."""
+        self._threads = threading.Semaphore(THREADS_MAX)
 
-    def get_request(self) -> Any:
-        request, client_address = super().get_request()
-        return socket_above_standard(request), client_address
+    def run(self) -> None:
+        with self._listener, self._selector:
+            self._selector.register(self._listener, selectors.EVENT_READ)
+            while not self.stopping.is_set():
+                readable = {key.fileobj for key, _ in self._selector.select(POLL_SECONDS)}
+                now = time.monotonic()
+                for connection, (deadline, _) in list(self._waiting.items()):
+                    if connection in readable:
+                        self._read(connection)
+                    if connection in self._waiting and deadline <= now:
+                        self._remove(connection).close()
+                # One at a time, and after reading, so that a crowd cannot push out a request that has arrived.
+                if self._listener in readable:
+                    self._accept()
+            for connection in self._waiting:
+                connection.close()
 
-    def process_request(self, request: Any, client_address: Any) -> None:
-        with self.lock:
-            full = self.open >= THREADS_MAX
-            oldest = next(iter(self.silent), None) if full else None
-            if oldest is not None:
-                # Its thread ends in a moment. Otherwise many slow callers would make the node look hung.
-                del self.silent[oldest]
-                with contextlib.suppress(OSError):
-                    oldest.shutdown(socket.SHUT_RDWR)
-            elif full:
-                self.shutdown_request(request)
-                return
-            self.open += 1
-            self.silent[request] = None
-        super().process_request(request, client_address)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
+    def _accept(self) -> None:
         try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self.arrived(request)
-            with self.lock:
-                self.open -= 1
+            connection = socket_above_standard(self._listener.accept()[0])
+        except (BlockingIOError, ConnectionError):
+            return
+        except OSError:  # no descriptor is left, and the listener stays readable
+            if self._waiting:
+                self._remove(next(iter(self._waiting))).close()
+            else:
+                self.stopping.wait(POLL_SECONDS)
+            return
+        if len(self._waiting) >= WAITING_MAX:
+            self._remove(next(iter(self._waiting))).close()
+        connection.setblocking(False)
+        self._waiting[connection] = (time.monotonic() + PATIENCE_SECONDS, bytearray())
+        self._selector.register(connection, selectors.EVENT_READ)
 
-    def arrived(self, request: Any) -> None:
-        """The request has arrived, or its connection has ended."""
-        with self.lock:
-            self.silent.pop(request, None)
+    def _remove(self, connection: socket.socket) -> socket.socket:
+        del self._waiting[connection]
+        self._selector.unregister(connection)
+        return connection
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log an error, unless the client just disconnected."""
-        if not isinstance(sys.exc_info()[1], OSError):
-            logging.getLogger("quorate").exception("cannot answer an HTTP request")
+    def _read(self, connection: socket.socket) -> None:
+        request = self._waiting[connection][1]
+        try:
+            data = connection.recv(REQUEST_BYTES_MAX - len(request))
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        request += data
+        if b"\n\r\n" in request or b"\n\n" in request or (request and not data):
+            self._start(self._remove(connection), bytes(request))
+        elif not data or len(request) >= REQUEST_BYTES_MAX:
+            self._remove(connection).close()
+
+    def _start(self, connection: socket.socket, request: bytes) -> None:
+        if self._threads.acquire(blocking=False):
+            with contextlib.suppress(RuntimeError):  # the system has no thread left
+                threading.Thread(target=self._answer, args=(connection, request), daemon=True).start()
+                return
+            self._threads.release()
+        connection.close()
+
+    def _answer(self, connection: socket.socket, request: bytes) -> None:
+        with connection:
+            try:
+                _Handler(self._health, connection, request)
+            except OSError:
+                pass  # the client has disconnected
+            except Exception:
+                logging.getLogger("quorate").exception("cannot answer an HTTP request")
+            finally:
+                self._threads.release()
 
 
 class _Handler(BaseHTTPRequestHandler):
-    parent: Health
     timeout = PATIENCE_SECONDS
     server_version = "quorate"
     sys_version = ""
 
+    def __init__(self, parent: Health, connection: socket.socket, request: bytes) -> None:
+        self.parent = parent
+        self._received = request
+        super().__init__(connection, ("", 0), None)  # type: ignore[arg-type]
+
+    def setup(self) -> None:
+        super().setup()
+        self.rfile.close()
+        self.rfile = io.BytesIO(self._received)
+
     def do_GET(self) -> None:
-        assert isinstance(self.server, _Server)
-        self.server.arrived(self.request)
         path = self.path.partition("?")[0]
         if path == "/live":
             live = self.parent.live()
