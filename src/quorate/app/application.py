@@ -12,12 +12,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
+from quorate.app.hosting.vitals import Vitals
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
 from quorate.app.jobs.record import Missed, Overlap, Policy, Record, create_policy
 from quorate.app.jobs.schedule import Cron, Every, Schedule
-from quorate.app.metrics import CallStatistics, collector_of
+from quorate.app.metrics import CallStatistics, Source, add_to_registry
 from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
@@ -69,12 +70,18 @@ class App:
 
     ``encrypt``: whether the processes of the app encrypt the connections between them. By default they do so if they
     use a secret of the cluster.
+
+    ``version``: any text that names this build of the program, such as a tag. ``quorate app status``, the console and
+    the metrics show it for each worker.
     """
 
-    def __init__(self, name: str, *, encrypt: bool | None = None) -> None:
+    def __init__(self, name: str, *, encrypt: bool | None = None, version: str = "") -> None:
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
             raise ConfigError(f"invalid app name {name!r}: use 1 to 64 letters, digits, '-', '_' and '.'")
+        if not isinstance(version, str) or len(version) > 100 or not version.isprintable():
+            raise ConfigError(f"invalid version={version!r}: expected printable text of at most 100 characters")
         self.name = name
+        self.version = version
         self.encrypt = encrypt
         self.definitions: dict[str, Definition] = {}
         self.subscriptions: list[Subscription] = []
@@ -310,10 +317,13 @@ class App:
     def enable_metrics(self, registry: Any = None) -> None:
         """Add the metrics of this process's workers to a Prometheus registry, by default the global one.
 
-        Raises ConfigError without prometheus-client.
+        In the multiprocess mode of prometheus-client, pass the registry that has the ``MultiProcessCollector``. It then
+        shows the workers of all processes. Raises ConfigError without prometheus-client.
         """
-        apps = collector_of(registry).apps
-        apps[self.name] = self.statistics(), lambda: [running.host for running in self._running if running.host]
+        add_to_registry(registry, Source(self.name, self.version, self.statistics(), self._vitals))
+
+    def _vitals(self) -> list[Vitals]:
+        return [running.vitals for running in self._running if running.vitals is not None]
 
     def statistics(self) -> CallStatistics:
         """Return the numbers behind the metrics. They are counted from the first call of this method."""
@@ -354,7 +364,9 @@ class App:
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
-        worker = Worker(name, "", node or socket.gethostname(), zone, weight, check_labels(labels))
+        worker = Worker(
+            name, "", node or socket.gethostname(), zone, weight, check_labels(labels), version=self.version
+        )
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         return Running(

@@ -29,8 +29,10 @@ from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
 from quorate.app.hosting.turns import Facilities
+from quorate.app.hosting.vitals import Vitals
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import Scheduler
+from quorate.app.metrics import share_metrics
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -112,6 +114,7 @@ class Running:
         self._stop_seconds = stop_seconds
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
+        self.vitals: Vitals | None = None
         self.membership: Membership | None = None
         self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
@@ -209,7 +212,8 @@ class Running:
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
-        stack.callback(Maintenance(host, definitions, self.store).close)
+        self.vitals = vitals = Vitals(host, self.store, self.watcher)
+        stack.callback(Maintenance(host, definitions, self.store, vitals).close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
@@ -250,6 +254,7 @@ class Running:
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
         background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
         background += [watch_health(host), watch_declarations(self.app.name, table, definitions)]
+        background += [vitals.run(self.name), share_metrics(self.app.name)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
 

@@ -17,9 +17,10 @@ from quorate.aio import Client
 from quorate.app.admin.connection import Admin, open_admin
 from quorate.app.admin.readers import open_reader
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
-from quorate.app.admin.status import read_status, read_traffic, slots_of
+from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
 from quorate.app.admin.values import key_of
 from quorate.app.jobs import Record
+from quorate.app.placement.history import History
 from quorate.app.state.store import Address
 from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.console.query import Query
@@ -32,6 +33,8 @@ COLORS: Final = 10
 CELLS_MAX: Final = 1024
 """A grid with more slots shows an even sample of them."""
 RETIRED_JOBS_MAX: Final = 200
+REPORT_SECONDS: Final = 1.5
+EVENTS_SHOWN: Final = 8
 
 
 @final
@@ -69,6 +72,7 @@ class AppView:
 
     def __init__(self, admin: Admin) -> None:
         self.admin: Final = admin
+        self._history = History(admin.watcher)
         self._colors: dict[str, int] = {}
         self._traffic: deque[tuple[float, Document]] = deque(maxlen=HISTORY_SECONDS)
 
@@ -87,11 +91,15 @@ class AppView:
         return colors
 
     async def overview(self) -> Document:
-        """Return workers, slots, traffic and failures."""
-        traffic, now = await read_traffic(self.admin), time.monotonic()
+        """Return health, workers, slots, traffic and failures."""
+        traffic, health = await asyncio.gather(
+            read_traffic(self.admin), read_health(self.admin, REPORT_SECONDS, self._history)
+        )
+        del health["events"][EVENTS_SHOWN:]
+        now = time.monotonic()
         if traffic["workers"] and (not self._traffic or self._traffic[-1][0] <= now - 1.0):
             self._traffic.append((now, traffic["total"]))
-        status = await read_status(self.admin)
+        status = await read_status(self.admin) | health
         for component in status["components"]:
             slots = slots_of(self.admin, component["name"])
             component["cells"] = slots[:: math.ceil(len(slots) / CELLS_MAX) or 1]

@@ -22,6 +22,7 @@ Survey: TypeAlias = Callable[[], list[Document]]
 """Asks each member for its status, as ``quorate status --json`` does. It blocks."""
 
 SAMPLE_SECONDS: Final = 2.0
+CONFIRM_SECONDS: Final = 1.0
 SILENT_SECONDS: Final = 5.0
 LAG_ENTRIES: Final = 10_000
 SLOW_DISK_SECONDS: Final = 0.1
@@ -36,15 +37,27 @@ class Monitor:
     """The latest view of the cluster. Other services have no ``survey``."""
 
     def __init__(self, client: Client, survey: Survey | None) -> None:
-        self.outage: str | None = None
-        """Why the last linearizable read failed."""
         self.alarms: list[str] = []
         self._client = client
         self._survey = survey
         self._members: dict[str, Document] = {}
         self._service: Document = {}
         self._surveyed_at = 0.0
+        self._reading: asyncio.Task[None] | None = None
+        self._read_error: str | None = None
+        self._survey_error: str | None = None
         self._series: dict[str, deque[tuple[float, float]]] = defaultdict(lambda: deque(maxlen=HISTORY_SECONDS))
+
+    @property
+    def outage(self) -> str | None:
+        """Why the cluster has no quorum, by the last survey or the last linearizable read."""
+        return self._survey_error or self._read_error
+
+    async def aclose(self) -> None:
+        """End the read that is under way."""
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.wait([self._reading])
 
     async def run(self) -> None:
         """Sample the cluster. Never returns."""
@@ -57,24 +70,38 @@ class Monitor:
                 self.alarms = ["The console cannot read the status of the members, so it is stale. See the log."]
 
     async def sample(self) -> None:
-        """Check for a quorum, and ask the members."""
-        start, outage = time.monotonic(), None
+        """Check for a quorum, and ask the members. Neither waits for the other, because both are slow in an outage."""
+        await self.confirm()
+        error = None
+        try:
+            if self._survey is None:
+                self._service = await self._client.status()
+            else:
+                self._update(await asyncio.to_thread(self._survey))
+        except QuorateError as raised:
+            error = str(raised)
+        if self._survey is not None and not any(member.get("leader") for member in self._answering()):
+            error = "There is no leader. A majority of the members must run and reach each other."
+        self._survey_error, self.alarms = error, list(self._find_alarms())
+
+    async def confirm(self) -> bool:
+        """Make a linearizable read, and return whether it has ended within a moment. Until then, nothing is known."""
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read())
+        done, _ = await asyncio.wait([self._reading], timeout=CONFIRM_SECONDS)
+        return bool(done)
+
+    async def _read(self) -> None:
+        start, error = time.monotonic(), None
         try:
             with contextlib.suppress(AccessDenied):  # a narrow grant leaves only the members' word for it
                 await self._client.get(".quorate/console")
-                self._series["read"].append((start, time.monotonic() - start))
-            if self._survey is None:
-                self._service = await self._client.status()
-        except QuorateError as error:
-            outage = str(error)
-        if self._survey is not None:
-            try:
-                self._update(await asyncio.to_thread(self._survey))
-            except QuorateError as error:
-                outage = str(error)
-            if not any(member.get("leader") for member in self._answering()):
-                outage = "There is no leader. A majority of the members must run and reach each other."
-        self.outage, self.alarms = outage, list(self._find_alarms())
+                reads = self._series["read"]
+                if not reads or reads[-1][0] <= start - 1.0:  # pages read too, and the series has a fixed length
+                    reads.append((start, time.monotonic() - start))
+        except QuorateError as raised:
+            error = str(raised)
+        self._read_error = error
 
     def _update(self, members: list[Document]) -> None:
         now, writes, syncs = time.monotonic(), [], []

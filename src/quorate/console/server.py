@@ -65,6 +65,7 @@ async def open_server(
     finally:
         sampling.cancel()
         await asyncio.wait([sampling])
+        await monitor.aclose()
 
 
 @final
@@ -110,7 +111,10 @@ class Console:
         return self._render("error", page, query, code, error=str(error), **content)
 
     async def _cluster(self, request: Request) -> Response:
-        return self._render("cluster", "", Query(request.query_params), **self._monitor.page())
+        is_confirmed = self._monitor.outage is not None or await self._monitor.confirm()
+        return self._render(
+            "cluster", "", Query(request.query_params), is_confirmed=is_confirmed, **self._monitor.page()
+        )
 
     async def _page(self, page: str, request: Request) -> Response:
         query = Query(request.query_params)

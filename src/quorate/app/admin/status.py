@@ -1,21 +1,28 @@
-"""Workers, slots, failures and traffic of an app, as JSON documents."""
+"""Health, workers, slots, failures and traffic of an app, as JSON documents."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter, defaultdict
 from typing import Final
+
+import msgspec
 
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.state import Document
 from quorate.app.admin.values import timestamp
 from quorate.app.hosting.problems import read_problems
-from quorate.app.hosting.requests import Measure
+from quorate.app.hosting.requests import Examine, Measure
 from quorate.app.hosting.traffic import Tally, Traffic
+from quorate.app.hosting.verdict import Report, judge
+from quorate.app.hosting.vitals import RUNNING_MAX
+from quorate.app.placement.history import EVENTS_MAX, History
 from quorate.app.placement.table import Table, Worker
-from quorate.errors import QuorateError
+from quorate.app.state.binding import Record, read_record
+from quorate.errors import QuorateError, RequestTimeout, Unsupported
 
-__all__ = ["read_status", "read_traffic", "slots_of"]
+__all__ = ["read_health", "read_status", "read_traffic", "slots_of"]
 
 MEASURE_SECONDS: Final = 1.0
 
@@ -28,7 +35,7 @@ async def read_status(admin: Admin) -> Document:
     workers = [
         {
             "name": worker.name, "node": worker.node, "zone": worker.zone, "address": worker.address,
-            "labels": list(worker.labels), "slots": owned[worker.name],
+            "labels": list(worker.labels), "slots": owned[worker.name], "version": worker.version or None,
             "state": "unreachable" if worker.name in unreachable else _state(table, worker.name),
         }
         for worker in sorted(table.workers.values(), key=lambda worker: worker.name)
@@ -53,6 +60,72 @@ async def read_status(admin: Admin) -> Document:
     ]  # fmt: skip
     failing.sort(key=lambda row: (row["component"], row["subject"], row["action"]))
     return {"name": admin.name, "workers": workers, "components": components, "failing": failing}
+
+
+async def read_health(admin: Admin, seconds: float, history: History | None = None) -> Document:
+    """Return the verdict and its facts, for which workers have ``seconds`` to answer. None stands for unknown.
+
+    The events are those that the oldest worker has seen, and then those of ``history``.
+    """
+    shown = "unknown"
+    with contextlib.suppress(Unsupported):
+        shown = ((await read_record(admin.client))[0] or Record()).shown
+    answers = await _examine(admin, seconds)
+    verdict = judge(admin.table, answers)
+    reports = {name: report for name, report in answers.items() if isinstance(report, Report)}
+    probes = {report.is_store_up for report in reports.values()}
+    running = [
+        msgspec.structs.asdict(call) | {"worker": name} for name, report in reports.items() for call in report.running
+    ]
+    events = [event for report in reports.values() for event in report.events]
+    if history is not None:
+        events = [*(event for event in events if event.at < history.started_at), *history.events]
+    return {
+        "health": {"status": verdict.status, "reasons": [reason._asdict() for reason in verdict.reasons]},
+        "store": {
+            "name": shown,
+            "state": "down" if False in probes else "up" if True in probes else "unknown",
+            "error": max((report.store_error for report in reports.values()), default="") or None,
+        },
+        "backlog": None if verdict.backlog is None else [
+            {"component": component, "kind": kind, **msgspec.structs.asdict(pile)}
+            for component, piles in verdict.backlog.items()
+            for kind, pile in msgspec.structs.asdict(piles).items()
+            if pile.count or pile.is_partial
+        ],
+        "running": sorted(running, key=lambda call: -call["seconds"])[:RUNNING_MAX] if reports else None,
+        "events": [
+            {"at": timestamp(event.at), "kind": event.kind, "worker": event.worker, "to": event.to or None,
+             "slots": event.slots or None}
+            for event in reversed(events[-EVENTS_MAX:])
+        ],
+    }  # fmt: skip
+
+
+async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
+    """Return the report of each worker, or why there is none. One worker also reports on the whole app."""
+
+    async def ask(worker: Worker, for_app: bool) -> Report | str:
+        try:
+            return await admin.ask(worker, Examine(for_app), Report, seconds)
+        except Unsupported:
+            return "this version of Quorate reports no health; upgrade it"
+        except RequestTimeout:
+            return f"no answer within {seconds:g} s"
+        except (QuorateError, msgspec.DecodeError) as error:
+            return str(error)
+
+    workers = sorted(admin.table.workers.values(), key=lambda worker: worker.joined)
+    answers = await asyncio.gather(*(ask(worker, worker is workers[0]) for worker in workers))
+    substitute = next((number for number, answer in enumerate(answers) if isinstance(answer, Report)), 0)
+    if substitute:
+        answers[substitute] = await ask(workers[substitute], True)
+    # A worker that has left meanwhile is not missed, and one that has joined has nothing to report yet.
+    return {
+        worker.name: answer
+        for worker, answer in zip(workers, answers, strict=True)
+        if worker.name in admin.table.workers
+    }
 
 
 def _state(table: Table, name: str) -> str:

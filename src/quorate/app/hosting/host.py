@@ -128,7 +128,13 @@ class Host:
             incoming = kind(call, method, answer)
         else:
             incoming = (Delivery if call.extra and call.extra.message else Idempotent)(call, method, answer)
-        self._serve(incoming, eager)
+        outcomes = self.facilities.problems.outcomes[method.component]
+        incoming.outcomes = None if method.is_stream else outcomes  # most streams end because their caller leaves
+        try:
+            self._serve(incoming, eager)
+        except Overloaded as error:
+            outcomes.add(error)
+            raise
         return incoming
 
     def _serve(self, incoming: Incoming, eager: bool = False) -> None:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, final
 
+from quorate.app.hosting.traffic import Outcomes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import CallInfo, Finish, Proceed
@@ -36,7 +37,9 @@ class Invocation(Context):
         "kind",
         "limit",
         "observers",
+        "outcomes",
         "start_by",
+        "started_at",
     )
 
     def __init__(self, kind: str, name: str, limit: float | None, start_by: float = math.inf) -> None:
@@ -50,6 +53,9 @@ class Invocation(Context):
         self.info: CallInfo | None = None
         """Set if the app has middleware."""
         self.observers: Sequence[Finish] = ()
+        self.outcomes: Outcomes | None = None
+        """Where it counts toward the share of failing calls."""
+        self.started_at: float
         self.is_stream = self.is_transaction = self.is_answered = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
@@ -69,6 +75,8 @@ class Invocation(Context):
         if not self.is_answered:
             self.answer(result, error)
             self.is_answered = True
+            if self.outcomes is not None:
+                self.outcomes.add(error)
             for finish in self.observers:
                 finish(error)
 

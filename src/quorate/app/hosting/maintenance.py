@@ -18,8 +18,9 @@ import msgspec
 from quorate.app.hosting.agenda import Chore
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.owned import OwnedSlot
-from quorate.app.hosting.requests import Entries, Keys, Load, Measure, ParseKey, Request, Scan, Settle, Write
+from quorate.app.hosting.requests import Entries, Examine, Keys, Load, Measure, ParseKey, Request, Scan, Settle, Write
 from quorate.app.hosting.traffic import Meter, Traffic
+from quorate.app.hosting.vitals import Vitals
 from quorate.app.model.definition import Definition
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
@@ -43,10 +44,11 @@ _log = logging.getLogger("quorate.app")
 class Maintenance:
     """Answers the requests in :mod:`quorate.app.hosting.requests`."""
 
-    def __init__(self, host: Host, definitions: Mapping[str, Definition], store: StateStore) -> None:
+    def __init__(self, host: Host, definitions: Mapping[str, Definition], store: StateStore, vitals: Vitals) -> None:
         self._host = host
         self._definitions = definitions
         self._store = store
+        self._vitals = vitals
         self._meter = Meter(host.facilities.runtime)
         host.administer = lambda call, answer: host.facilities.tasks.start(self._answer(call, answer))
 
@@ -79,6 +81,8 @@ class Maintenance:
                 return parse_key(self._definitions[component], text)
             case Measure():
                 return Traffic(self._meter.report(), self._host.active)
+            case Examine(for_app):
+                return await self._vitals.report(start_by, for_app=for_app)
             case Settle(address, name):
                 owned = self._owned(address)
                 async with self._host.agenda.hold(Chore.of(owned, address.key, "message", name), start_by):

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias, final
 
@@ -21,12 +22,13 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.hosting.traffic import Outcomes
 from quorate.app.model.definition import Definition
 from quorate.app.model.slots import SlotId
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "read_problems"]
+__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "first_line", "read_problems"]
 
 PROBLEMS: Final = "problems/"
 UNREACHABLE: Final = "ping"
@@ -67,6 +69,8 @@ class Problems:
     """The problems of this worker."""
 
     def __init__(self) -> None:
+        self.outcomes: Final[dict[str, Outcomes]] = defaultdict(Outcomes)
+        """By component."""
         self._counts: dict[tuple[str, str], Problem] = {}
         self._unreachable: list[Problem] = []
         self._problems: dict[str, dict[ProblemId, Problem]] = {}
@@ -102,8 +106,11 @@ class Problems:
         failed_at = time.time() if failed_at is None else failed_at
         subject = owned.describe(key)
         problem = problems[id] = Problem(
-            component, subject, action, _first_line(error), failures, failed_at, retry_at
+            component, subject, action, first_line(error), failures, failed_at, retry_at
         )  # fmt: skip
+        if action in ("__init__", "on_activate"):  # a singleton or a reminder has no call that would fail with it
+            self.outcomes[component].add_failure(f"{subject} could not be activated: {problem.error}")
+            owned.definition.extensions.count("activation_failed", component)
         if len(problems) > KEPT_MAX:
             del problems[next(iter(problems))]
         if problem != previous:
@@ -115,7 +122,7 @@ class Problems:
         definition.extensions.count(event, definition.name)
         id = (definition.name, f"{method}() {event}")
         number = self._counts[id].failures + 1 if id in self._counts else 1
-        self._counts[id] = Problem(definition.name, subject, id[1], _first_line(reason), number, time.time())
+        self._counts[id] = Problem(definition.name, subject, id[1], first_line(reason), number, time.time())
         self._changed.set()
 
     def set_unreachable(self, worker: str | None, error: str = "") -> None:
@@ -124,8 +131,21 @@ class Problems:
             self._unreachable = []
             if worker is not None:
                 _log.warning("%s", error)
-                self._unreachable = [Problem("", worker, UNREACHABLE, _first_line(error), 1, time.time())]
+                self._unreachable = [Problem("", worker, UNREACHABLE, first_line(error), 1, time.time())]
             self._changed.set()
+
+    def unreachable(self) -> tuple[str, ...]:
+        """Return the workers that this one cannot reach."""
+        return tuple(problem.subject for problem in self._unreachable)
+
+    def unhealthy(self) -> dict[str, str]:
+        """Return a key whose ``health()`` raises, with its error, for each component that has one."""
+        return {
+            component: f"health() of {problem.subject} raises {problem.error}"
+            for component, problems in self._problems.items()
+            for problem in problems.values()
+            if problem.action == "health"
+        }
 
     def remove(self, owned: OwnedSlot, key: bytes, action: str) -> None:
         """Remove a problem, if there is one, because the action has succeeded."""
@@ -164,13 +184,14 @@ class Problems:
             await asyncio.sleep(WRITE_SECONDS)
 
 
-def _first_line(error: str) -> str:
-    """
-    >>> _first_line("ValueError: no such key\\nin this table"), _first_line("KeyError: ")
+def first_line(error: str, length_max: int = ERROR_MAX) -> str:
+    """Return the beginning of an error, for a table.
+
+    >>> first_line("ValueError: no such key\\nin this table"), first_line("KeyError: ")
     ('ValueError: no such key', 'KeyError')
     """
     line = error.partition("\n")[0].removesuffix(": ").encode(errors="backslashreplace").decode()
-    return line if len(line) <= ERROR_MAX else f"{line[: ERROR_MAX - 1]}…"
+    return line if len(line) <= length_max else f"{line[: length_max - 1]}…"
 
 
 async def read_problems(client: Client) -> dict[str, list[Problem]]:

@@ -12,7 +12,8 @@ import msgspec
 from quorate.app.state.store import Address, Kind, Row
 
 __all__ = [
-    "ADMIN", "Entries", "Keys", "Listed", "Load", "Measure", "ParseKey", "Request", "Scan", "Settle", "Write",
+    "ADMIN", "Entries", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "Request", "Scan", "Settle",
+    "Write",
 ]  # fmt: skip
 
 ADMIN: Final = ".admin"
@@ -65,6 +66,12 @@ class Measure(msgspec.Struct, tag=True):
     """Return the worker's recent traffic, and keep measuring it for a while."""
 
 
+class Examine(msgspec.Struct, tag=True):
+    """Return the worker's facts for the verdict. ``for_app`` adds those about the whole app, which one worker has."""
+
+    for_app: bool
+
+
 class Write(msgspec.Struct, tag=True):
     """Replace the value of a key, or an item of one of its maps. A ``value`` of None deletes it.
 
@@ -86,4 +93,4 @@ class Settle(msgspec.Struct, tag=True):
     action: Literal["retry", "drop"]
 
 
-Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Write | Settle
+Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | Settle

@@ -1,4 +1,8 @@
-"""Rates and latencies for the console. A worker measures them only while somebody is looking."""
+"""The calls of a worker in figures.
+
+How many of them fail is always counted, for the verdict. Rates and latencies cost more, so a worker measures them only
+while somebody is looking at the console.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,55 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.hosting import verdict
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
+from quorate.errors import InvalidArgument, Moved, QuorateError
 
-__all__ = ["Meter", "Tally", "Traffic"]
+__all__ = ["Meter", "Outcomes", "Tally", "Traffic"]
 
 WINDOW_SECONDS: Final = 10.0
 """How far a report looks back, and how long the meter runs after the last one."""
 BUCKETS_PER_DOUBLING: Final = 4
+ERROR_MAX: Final = 300
+
+
+@final
+class Outcomes:
+    """Counts the calls of one component and those that fail, including calls that never start."""
+
+    __slots__ = ("_error", "_marks", "failed", "total")
+
+    def __init__(self) -> None:
+        self.total = self.failed = 0
+        self._error = ""
+        self._marks = deque([(time.monotonic(), 0, 0)])
+        """Both numbers at earlier times."""
+
+    def add(self, error: QuorateError | None) -> None:
+        """Count a call that has ended. A declared error is an answer, and a wrong argument is the caller's fault."""
+        if error is None or isinstance(error, InvalidArgument) or outcome_of(error) == "declared":
+            self.total += 1
+        elif not isinstance(error, Moved):  # the caller sends it to the next owner
+            self.add_failure(str(error))
+
+    def add_failure(self, error: str) -> None:
+        """Count a call or an activation that has failed."""
+        self.total += 1
+        self.failed += 1
+        self._error = error[:ERROR_MAX]
+
+    def mark(self, now: float) -> None:
+        """Move the window of :meth:`recent` on."""
+        self._marks.append((now, self.total, self.failed))
+        while len(self._marks) > 1 and self._marks[1][0] <= now - verdict.WINDOW_SECONDS:
+            self._marks.popleft()
+
+    def recent(self) -> verdict.Calls:
+        """Return the calls in the window."""
+        _, total, failed = self._marks[0]
+        error = self._error.partition("\n")[0].encode(errors="backslashreplace").decode()
+        return verdict.Calls(self.total - total, self.failed - failed, error if self.failed > failed else "")
 
 
 class Tally(msgspec.Struct):

@@ -167,6 +167,7 @@ class Turns:
     async def _run(self, invocation: Invocation) -> None:
         state, extensions = self.state, self._extensions
         invocation.runtime = self.facilities.runtime
+        invocation.started_at = time.monotonic()
         if invocation.is_stream:
             self._streams[invocation] = None
         else:

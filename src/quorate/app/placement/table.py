@@ -63,6 +63,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     joined: int = 0
     session: int = 0
     format: int = 1
+    version: str = ""
+    """The version of the user's program, from ``App(version=)``."""
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)

@@ -12,12 +12,13 @@ import http.client
 import json
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, Final
 
 from quorate.app import Running
+from quorate.app.metrics import merge_processes
 from quorate.errors import ConfigError, Unreachable
 from quorate.node.health import Health
 from quorate.node.metrics import MISSING
@@ -45,8 +46,8 @@ def worker_server(address: str, running: Running) -> Health:
     return Health(address, live=live, ready=ready, metrics=lambda: _prometheus().generate_latest())
 
 
-def supervisor_server(address: str, paths: Sequence[str]) -> Health:
-    """Return the server for the workers that listen at these paths."""
+def supervisor_server(address: str, paths: Sequence[str], crashes: Callable[[], Sequence[int]]) -> Health:
+    """Return the server for the workers that listen at these paths. ``crashes`` returns how often each has exited."""
 
     def get_all(page: str) -> list[tuple[int, bytes]]:
         with ThreadPoolExecutor(min(len(paths), 32)) as threads:
@@ -61,7 +62,12 @@ def supervisor_server(address: str, paths: Sequence[str]) -> Health:
                 reason = json.loads(body)["reason"] if body else "the worker does not answer"
                 raise Unreachable(f"process {number}: {reason}")
 
-    return Health(address, live=live, ready=ready, metrics=lambda: _merge(get_all("/metrics")))
+    def metrics() -> bytes:
+        with ThreadPoolExecutor(1) as thread:  # a process that hangs must not delay the scrape twice
+            readiness = thread.submit(get_all, "/ready")
+            return _merge(get_all("/metrics"), readiness.result(), crashes())
+
+    return Health(address, live=live, ready=ready, metrics=metrics)
 
 
 def _get(path: str, page: str) -> tuple[int, bytes]:
@@ -80,22 +86,27 @@ def _get(path: str, page: str) -> tuple[int, bytes]:
             return 0, b""
 
 
-def _merge(responses: list[tuple[int, bytes]]) -> bytes:
-    """Label the samples of each process with its number. A sum would drop whenever a process restarts."""
+def _merge(metrics: list[tuple[int, bytes]], readiness: list[tuple[int, bytes]], crashes: Sequence[int]) -> bytes:
+    """Return the metrics of all processes, and those about the processes, which a dead one cannot report itself."""
     prometheus = _prometheus()
-    families: dict[str, Any] = {}
-    for number, (status, body) in enumerate(responses, 1):
-        for family in prometheus.parser.text_string_to_metric_families(body.decode() if status == 200 else ""):
-            samples, family.samples = family.samples, []
-            families.setdefault(family.name, family).samples += [
-                sample._replace(labels={**sample.labels, "process": str(number)}) for sample in samples
-            ]
-    return bytes(prometheus.generate_latest(SimpleNamespace(collect=families.values)))
+    ready = prometheus.core.GaugeMetricFamily(
+        "quorate_app_process_ready", "Whether the process runs and its worker has joined.", labels=["process"]
+    )
+    restarts = prometheus.core.CounterMetricFamily(
+        "quorate_app_process_restarts", "How often the process has exited and was restarted.", labels=["process"]
+    )
+    for number, (status, _) in enumerate(readiness, 1):
+        ready.add_metric([str(number)], status == 200)
+    for number, count in enumerate(crashes, 1):
+        restarts.add_metric([str(number)], count)
+    texts = {str(number): body.decode() for number, (status, body) in enumerate(metrics, 1) if status == 200}
+    families = [*merge_processes(texts), ready, restarts]
+    return bytes(prometheus.generate_latest(SimpleNamespace(collect=lambda: families)))
 
 
 def _prometheus() -> Any:
     try:
-        import prometheus_client.parser
+        import prometheus_client.core
     except ImportError:
         raise ConfigError(MISSING) from None
     return prometheus_client

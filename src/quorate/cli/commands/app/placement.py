@@ -1,6 +1,7 @@
 """``quorate app status``, ``slots``, ``drain``, ``cordon``, ``move`` and ``replace-certificate``.
 
 These commands read and write the app's table in the cluster, so they need neither the app's code nor a running worker.
+``status`` also asks the workers that run.
 """
 
 from __future__ import annotations
@@ -20,17 +21,26 @@ from quorate.errors import InvalidArgument
 
 __all__ = ["PLACEMENT_COMMANDS"]
 
+REPORT_SECONDS: Final = 3.0
+"""How long ``status`` waits for a worker."""
+BACKLOG_KINDS: Final = {
+    "waiting": "waiting messages",
+    "set_aside": "set-aside messages",
+    "overdue": "overdue reminders",
+}
+
 
 @click.command()
 @click.argument("name", metavar="[APP]", required=False)
+@click.option("--strict", is_flag=True, help="Exit with 1 unless every app is known to be healthy.")
 @client_options
-def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> None:
-    """Show the workers, components and failures of APP, or of all apps.
+def status(name: str | None, strict: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Show the health, workers, components, backlog and failures of APP, or of all apps.
 
     Activations, reminders, messages and jobs that fail are listed with their last error until they succeed. Interrupted
     calls and dropped casts are counted.
 
-    Exit codes: 0 every slot has an owner; 1 some have none.
+    Exit codes: 1 if a slot has no owner or the store is down, and with --strict for any other reason too; otherwise 0.
     """
     documents = asyncio.run(_statuses(name, url, timeout))
     if as_json:
@@ -40,43 +50,55 @@ def status(name: str | None, url: str | None, timeout: float, as_json: bool) -> 
             _show_status(document)
         if not documents:
             click.echo("no app is running in this cluster; start one with `quorate app run MODULE:APP`")
-    raise SystemExit(
-        any(component["owned"] < component["slots"] for document in documents for component in document["components"])
-    )
+    statuses = {document["health"]["status"] for document in documents}
+    raise SystemExit(int(statuses != {"healthy"} if strict else "unavailable" in statuses))
 
 
 async def _statuses(name: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
     from quorate.app.admin.connection import app_names, open_admin
-    from quorate.app.admin.status import read_status
+    from quorate.app.admin.status import read_health, read_status
 
     documents = []
     async with aio.connect(url, timeout=timeout) as client:
         for app_name in [name] if name is not None else await app_names(client):
             async with open_admin(client, app_name) as admin:
-                documents.append(await read_status(admin))
+                health = await read_health(admin, min(timeout, REPORT_SECONDS))
+                documents.append(await read_status(admin) | health)
     return documents
 
 
 def _show_status(document: dict[str, Any]) -> None:
     out = console()
-    out.print(f"app {visible(document['name'])}")
+    out.print(f"app {visible(document['name'])}: {document['health']['status']}")
+    for reason in document["health"]["reasons"]:
+        out.print(f"  {visible(reason['text'])}")
+    out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
     rows = [
         [
             visible(row["name"]), visible(row["node"]), visible(row["zone"] or ""), visible(row["address"]),
-            row["state"], str(row["slots"]),
+            row["state"], str(row["slots"]), visible(row["version"] or "unknown"),
         ]
         for row in document["workers"]
     ]  # fmt: skip
-    columns = ["worker", "node", "zone", "address", "state", "slots"]
+    columns = ["worker", "node", "zone", "address", "state", "slots", "version"]
+    if not any(row["version"] for row in document["workers"]):
+        columns, rows = columns[:-1], [row[:-1] for row in rows]
     if rows:
         out.print(fitted(out, columns, rows, left=5, spare=("zone", "node", "address")))
-    else:
-        out.print("no worker runs; start one with `quorate app run MODULE:APP`")
     rows = [
         [visible(row["name"]), row["kind"], *(str(row[column]) for column in ("slots", "owned", "moving"))]
         for row in document["components"]
     ]
     out.print(fitted(out, ["component", "kind", "slots", "owned", "moving"], rows, left=2))
+    if document["backlog"]:
+        rows = [
+            [
+                visible(row["component"]), BACKLOG_KINDS[row["kind"]],
+                *(f"{'at least ' * row['is_partial']}{figure}" for figure in (row["count"], f"{row['age']:.0f} s")),
+            ]
+            for row in document["backlog"]
+        ]  # fmt: skip
+        out.print(fitted(out, ["backlog of", "kind", "number", "oldest"], rows, left=2))
     if document["failing"]:
         rows = [
             [

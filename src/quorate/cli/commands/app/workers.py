@@ -21,7 +21,7 @@ from quorate.cli.commands.app.reload import watch_files
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.cli.processes.signals import Signals
 from quorate.engine.python import python_module
-from quorate.errors import CallFailed, ConfigError
+from quorate.errors import CallFailed
 from quorate.node.health import Health
 
 __all__ = ["WorkerSettings", "run_worker", "supervise", "worker_command"]
@@ -69,8 +69,8 @@ def run_worker(settings: WorkerSettings) -> None:
     # After the import, so that this does nothing if the program configures logging itself.
     logging.basicConfig(level=settings.log_level.upper(), handlers=logging.getLogger("quorate").handlers)
     if settings.http is not None:
-        with contextlib.suppress(ConfigError):  # /metrics says what to install
-            app.enable_metrics()
+        with contextlib.suppress(ImportError):  # /metrics says what to install
+            app.enable_metrics(importlib.import_module("prometheus_client").REGISTRY)
     try:
         _run(_work(app, settings))
     except CallFailed as error:  # a lifespan hook failed
@@ -154,6 +154,7 @@ class _Worker(Child):
 
     def __init__(self, settings: WorkerSettings) -> None:
         self._command: Final = worker_command(settings)
+        self.crashes = 0
         super().__init__()
 
     def spawn(self) -> subprocess.Popen[bytes]:
@@ -162,6 +163,7 @@ class _Worker(Child):
     def handle_exit(self, code: int) -> bool:
         if code == EXIT_USAGE:
             return False
+        self.crashes += 1
         reason = {"signal": signal_name(-code)} if code < 0 else {"exit_code": code}
         _log.warning("worker exited; restarting it", extra={"fields": {"pid": self.process.pid, **reason}})
         return True
@@ -175,15 +177,17 @@ def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
     """
     with Signals() as signals, contextlib.ExitStack() as stack:
         numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
+        workers: list[_Worker] = []
         if settings.http is not None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))
             paths = [f"{folder}/{number}" for number in range(count)]
             numbered = [replace(worker, http=f"unix:{path}") for worker, path in zip(numbered, paths, strict=True)]
-            _log_address(stack.enter_context(supervisor_server(settings.http, paths)))
+            server = supervisor_server(settings.http, paths, lambda: [worker.crashes for worker in workers])
+            _log_address(stack.enter_context(server))
         changes = stack.enter_context(contextlib.closing(watch_files(POLL_SECONDS)))
         if reload:
             next(changes)  # watch before the workers read the files
-        workers = [_Worker(worker) for worker in numbered]
+        workers += map(_Worker, numbered)
         try:
             while not signals.wait(POLL_SECONDS):
                 if reload and (changed := next(changes)):

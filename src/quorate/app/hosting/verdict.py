@@ -1,0 +1,216 @@
+"""Whether an app is healthy: calls succeed, and stored work moves. Pure.
+
+``quorate app status``, the console and the metrics all call :func:`judge`. Its inputs are present facts, not remembered
+events, so a restart hides nothing and an old failure raises no alarm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.app.placement.history import Event
+from quorate.app.placement.table import Table
+
+__all__ = [
+    "STATUSES", "WINDOW_SECONDS", "Backlog", "Calls", "Pile", "Reason", "Report", "RunningCall", "Verdict", "judge",
+    "unowned_slots",
+]  # fmt: skip
+
+WINDOW_SECONDS: Final = 30.0
+"""The share of failing calls covers this long a time."""
+FAILING_SHARE: Final = 0.05
+FAILURES_MIN: Final = 3
+"""Fewer failures prove nothing, however few calls there are."""
+LATE_SECONDS: Final = 60.0
+"""A message or reminder that has waited for longer does not move."""
+
+STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
+"""The worst first."""
+_STATUS_OF: Final = {
+    **dict.fromkeys(("no_owner", "store_down", "cut_off"), "unavailable"),
+    **dict.fromkeys(("no_worker", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
+    **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
+    "unknown": "unknown",
+}
+
+
+class Pile(msgspec.Struct, omit_defaults=True):
+    """Stored work of one kind. If it ``is_partial``, there are at least so many, and the oldest is at least so old."""
+
+    count: int = 0
+    age: float = 0.0
+    """Seconds since the oldest was sent, or was due."""
+    is_partial: bool = False
+
+
+class Backlog(msgspec.Struct):
+    """The messages that one component has sent and that wait or were set aside, and its overdue reminders."""
+
+    waiting: Pile
+    set_aside: Pile
+    overdue: Pile
+
+
+class Calls(msgspec.Struct, omit_defaults=True):
+    """The recent calls of one component in one worker, and the error of the last one that failed."""
+
+    total: int = 0
+    failed: int = 0
+    error: str = ""
+
+
+class RunningCall(msgspec.Struct):
+    """An invocation whose code is running, and the number of those that wait for its key."""
+
+    subject: str
+    method: str
+    seconds: float
+    waiting: int
+
+
+class Report(msgspec.Struct, omit_defaults=True):
+    """What one worker knows. Workers of different versions exchange it, so each field has a default."""
+
+    is_connected: bool = True
+    """Whether the worker's session is certainly alive. Otherwise it serves no call."""
+    is_store_up: bool | None = None
+    store_error: str = ""
+    calls: dict[str, Calls] = {}
+    unhealthy: dict[str, str] = {}
+    """By component: a key whose ``health()`` raises, with the error."""
+    unreachable: tuple[str, ...] = ()
+    """The workers that this one cannot reach."""
+    backlog: dict[str, Backlog] | None = None
+    """That of the whole app, by component, if this worker has counted it."""
+    backlog_error: str = ""
+    running: tuple[RunningCall, ...] = ()
+    events: tuple[Event, ...] = ()
+
+
+class Reason(NamedTuple):
+    """Why an app is not healthy. ``kind`` is stable, and ``text`` is for people."""
+
+    kind: str
+    component: str
+    text: str
+
+    @property
+    def status(self) -> str:
+        """The status of an app for which this is the only reason."""
+        return _STATUS_OF[self.kind]
+
+
+class Verdict(NamedTuple):
+    """One of ``STATUSES``, its reasons with the worst first, and the backlog on which it rests."""
+
+    status: str
+    reasons: list[Reason]
+    backlog: dict[str, Backlog] | None
+
+
+def judge(table: Table, reports: Mapping[str, Report | str]) -> Verdict:
+    """Return the verdict on an app. ``reports`` has the report of each worker, or the reason why there is none."""
+    reasons = [
+        Reason("no_owner", component, f"{component} has {_count(slots, 'slot')} without an owner")
+        for component, slots in unowned_slots(table).items()
+        if slots
+    ]
+    if not table.workers:
+        reasons.append(Reason("no_worker", "", "no worker runs; start one with `quorate app run MODULE:APP`"))
+    known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
+    reasons += _judge_store(known)
+    reasons += _judge_workers(known)
+    for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
+        reasons.append(Reason("unknown", "", f"no report from {names}: {text}"))
+    backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
+    if backlog is not None:
+        reasons += _judge_backlog(backlog)
+    elif known and all(report.is_store_up is not False for report in known.values()):
+        error = max(report.backlog_error for report in known.values())
+        reasons.append(Reason("unknown", "", f"the backlog is unknown: {error or 'it has not been counted yet'}"))
+    reasons.sort(key=lambda reason: STATUSES.index(reason.status))
+    return Verdict(reasons[0].status if reasons else "healthy", reasons, backlog)
+
+
+def unowned_slots(table: Table) -> dict[str, int]:
+    """Return the number of slots without an owner, by component. A daemon has a slot only where it runs."""
+    return {
+        component: max(declaration.slots - len(table.claims.get(component, ())), 0)
+        for component, declaration in sorted(table.declarations.items())
+        if not declaration.kind.startswith("daemon")
+    }
+
+
+def _judge_store(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    errors = {name: report.store_error for name, report in reports.items() if report.is_store_up is False}
+    for error, names in _group(errors).items():
+        yield Reason("store_down", "", f"{error} (seen by {names})")
+    if waiting := [name for name, report in reports.items() if report.is_store_up is None]:
+        yield Reason("unknown", "", f"the store has not answered the probe of {_list(waiting)} yet")
+
+
+def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    failing: dict[str, dict[str, Calls]] = {}
+    for name, report in reports.items():
+        if not report.is_connected:
+            yield Reason("cut_off", "", f"the worker {name} has lost contact with the cluster; see `quorate status`")
+        for other in report.unreachable:
+            yield Reason("unreachable", "", f"the worker {name} cannot reach the address of {other}")
+        for component, error in report.unhealthy.items():
+            yield Reason("keys_unhealthy", component, error)
+        # Each worker is judged alone: the others must not hide a broken one, and its metrics know only its own calls.
+        for component, calls in report.calls.items():
+            if calls.failed >= FAILURES_MIN and calls.failed > FAILING_SHARE * calls.total:
+                failing.setdefault(component, {})[name] = calls
+    for component, by_worker in sorted(failing.items()):
+        share = sum(calls.failed for calls in by_worker.values()) / sum(calls.total for calls in by_worker.values())
+        error = next(iter(by_worker.values())).error
+        yield Reason(
+            "calls_failing",
+            component,
+            f"{share:.0%} of the calls to {component} fail on {_list([*by_worker])}: {error}",
+        )
+
+
+def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
+    for component, piles in sorted(backlog.items()):
+        # Among messages that are too many to count, any may be an old one.
+        if piles.waiting.age > LATE_SECONDS or piles.waiting.is_partial:
+            yield Reason("messages_waiting", component, _describe(component, piles.waiting, "waiting message"))
+        if piles.set_aside.count:
+            yield Reason("messages_set_aside", component, _describe(component, piles.set_aside, "set-aside message"))
+        if piles.overdue.age > LATE_SECONDS:
+            yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
+
+
+def _describe(component: str, pile: Pile, noun: str) -> str:
+    """
+    >>> _describe("Cart", Pile(5000, 200.0, True), "waiting message")
+    'Cart has at least 5,000 waiting messages, the oldest for at least 3 min'
+    """
+    least = "at least " * pile.is_partial
+    age = f"{pile.age:.0f} s" if pile.age < 120 else f"{pile.age // 60:,.0f} min"
+    return f"{component} has {least}{_count(pile.count, noun)}, {'the oldest ' * (pile.count > 1)}for {least}{age}"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def _group(texts: Mapping[str, str]) -> dict[str, str]:
+    """Return each text once, with the workers that have it."""
+    names: dict[str, list[str]] = {}
+    for name, text in sorted(texts.items()):
+        names.setdefault(text, []).append(name)
+    return {text: _list(group) for text, group in names.items()}
+
+
+def _list(names: list[str]) -> str:
+    """
+    >>> _list(["a", "b"]), _list(["a", "b", "c", "d", "e"])
+    ('a, b', 'a, b, c and 2 more')
+    """
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

@@ -1,0 +1,77 @@
+"""Recent joins, losses and moves, as one process has seen them in the table. They are for people, not for verdicts."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, deque
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.model.slots import SlotId
+from quorate.app.placement.table import Worker
+from quorate.app.placement.watcher import TableWatcher
+
+__all__ = ["EVENTS_MAX", "Event", "History"]
+
+EVENTS_MAX: Final = 50
+MOVES_SECONDS: Final = 1.0
+"""Slots move in hundreds, so the moves of this long a time are counted together."""
+
+
+class Event(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A worker has "joined", has "left" on its own or was "lost", or slots have "moved" from it to another one."""
+
+    at: float
+    kind: str
+    worker: str
+    to: str = ""
+    slots: int = 0
+
+
+@final
+class History:
+    """The latest events since ``started_at``, the oldest first."""
+
+    def __init__(self, watcher: TableWatcher) -> None:
+        self.started_at: Final = time.time()
+        self.events: Final[deque[Event]] = deque(maxlen=EVENTS_MAX)
+        self._table = watcher.table
+        self._changes = self._table.placement_changes
+        self._workers: dict[str, Worker] = dict(self._table.workers)
+        self._owners: dict[SlotId, str] = {}
+        """The last owner of each slot, also while the slot has none."""
+        self._is_counting = False
+        self._count_moves()
+        watcher.listen(self._changed)
+
+    def _changed(self) -> None:
+        if self._changes != self._table.placement_changes:
+            self._changes = self._table.placement_changes
+            before, self._workers = self._workers, dict(self._table.workers)
+            for name, worker in before.items():
+                if not _is_among(worker, self._workers):
+                    self.events.append(Event(time.time(), "left" if worker.leaving else "lost", name))
+            for name, worker in self._workers.items():
+                if not _is_among(worker, before):
+                    self.events.append(Event(time.time(), "joined", name))
+        if not self._is_counting:
+            self._is_counting = True
+            asyncio.get_running_loop().call_later(MOVES_SECONDS, self._count_moves)
+
+    def _count_moves(self) -> None:
+        self._is_counting = False
+        moves = Counter[tuple[str, str]]()
+        for component, claims in self._table.claims.items():
+            for slot, claim in claims.items():
+                if isinstance(slot, int):  # daemons come and go with their workers
+                    former = self._owners.get((component, slot), claim.worker)
+                    self._owners[component, slot] = claim.worker
+                    if former != claim.worker:
+                        moves[former, claim.worker] += 1
+        self.events.extend(Event(time.time(), "moved", *pair, slots) for pair, slots in sorted(moves.items()))
+
+
+def _is_among(worker: Worker, workers: dict[str, Worker]) -> bool:
+    return worker.name in workers and workers[worker.name].joined == worker.joined
