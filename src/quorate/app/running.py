@@ -49,7 +49,7 @@ from quorate.app.state.binding import open_store
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
-from quorate.app.transport.addresses import advertised_address, find_hosts, find_own_host, is_any_host
+from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -218,11 +218,7 @@ class Running:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         server = Server(self.app.name, secret, functools.partial(RemoteDispatcher, host, topics), peers.encryption)
-        loop = asyncio.get_running_loop()
-        listen, advertise = self._listen, self._advertise
-        if listen is None or is_any_host(listen):
-            own_host = await loop.run_in_executor(None, find_own_host, await find_hosts(self._target))
-            listen, advertise = listen or f"{own_host}:0", advertise or own_host
+        listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
         address = await server.start(listen)
         stack.push_async_callback(server.stop)
         offers = {definition.name: definition.offer() for definition in definitions.values()}

@@ -24,7 +24,7 @@ from quorate.errors import (
 )
 from quorate.store.views import Limit, PermitKind, Result, Status
 
-__all__ = ["EXPECTED", "KINDS", "check_repeatable", "checked", "error_of", "revision_of"]
+__all__ = ["EXPECTED", "KINDS", "check_repeatable", "checked", "error_of", "member_error", "revision_of"]
 
 RETRY_MARGIN_SECONDS: Final = 0.05
 """With less time than this left, a request is not sent again: the answer would come too late."""
@@ -154,3 +154,13 @@ def check_repeatable(lost: SessionLost, seconds_left: float) -> None:
         raise Indeterminate(f"the client's session was lost during the request: {lost}") from lost
     if seconds_left <= RETRY_MARGIN_SECONDS:
         raise NotHappened(f"the client's session was lost during the request: {lost}") from lost
+
+
+def member_error(text: str) -> str:
+    """Reword the error of a client that may use only one member, for a cluster of which others have answered.
+
+    >>> member_error("no node reachable: h:1 (refused); start the cluster (`quorate up` starts one) or correct it")
+    'cannot reach h:1 (refused); start this member, or check its address and the network'
+    """
+    where, advice, _ = text.removeprefix("no node reachable: ").partition("; start the cluster")
+    return f"cannot reach {where}; start this member, or check its address and the network" if advice else text

@@ -7,6 +7,7 @@ import contextlib
 import os
 import socket
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Final, TypeVar, final
 
@@ -27,12 +28,16 @@ from quorate.app.transport.peers import Peers
 from quorate.app.transport.wire import Call, Failure, Reply
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable, Unsupported
 
-__all__ = ["APPS", "Admin", "app_names", "listed", "open_admin"]
+__all__ = ["APPS", "Admin", "NoWorker", "app_names", "listed", "open_admin"]
 
 T = TypeVar("T")
 
 APPS: Final = ".quorate/app/"
 RETRY_SECONDS: Final = 0.1
+
+
+class NoWorker(Unreachable):
+    """No worker has answered. Any other Unreachable is the answer of a worker, as in an outage of its store."""
 
 
 async def app_names(client: Client) -> list[str]:
@@ -80,6 +85,8 @@ class Admin:
         self._peers: dict[bool, Peers] = {}
         self._jobs: dict[Peers, JobControl] = {}
         self._failed_at: dict[str, float] = {}
+        self._answers: weakref.WeakSet[QuorateError] = weakref.WeakSet()
+        """The errors that workers have sent."""
 
     async def close(self) -> None:
         """Stop watching the table, and disconnect from the workers."""
@@ -117,17 +124,20 @@ class Admin:
         return self._jobs[peers]
 
     async def ask_any(self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
-        """Send a read to one worker after another, until one answers. Raises Unreachable otherwise."""
+        """Send a read to one worker after another, until one answers. Raises NoWorker, or a worker's error."""
         reason, deadline = "none runs", time.monotonic() + 2 * self.timeout
+        answered: QuorateError | None = None
         for worker in filter(among, self.workers()):
             try:
                 return await self.ask(worker, request, result, self.timeout)
             except (Unreachable, Indeterminate) as error:
                 reason = str(error)
+                if error in self._answers:
+                    answered = Unreachable(f"the worker {worker.name} cannot read the state: {error}")
             self._failed_at[worker.name] = time.monotonic()
             if time.monotonic() >= deadline:
                 break
-        raise Unreachable(f"no worker of the app {self.name} answers: {reason}")
+        raise answered or NoWorker(f"no worker of the app {self.name} answers: {reason}")
 
     async def change(self, request: Write | Settle) -> Any:
         """Send a change to the owner of its key. It is repeated only while it certainly has not happened."""
@@ -157,7 +167,9 @@ class Admin:
         if isinstance(answer, Reply):
             return msgspec.msgpack.decode(answer.value, type=result)
         if isinstance(answer, Failure):
-            raise decode_error(answer)
+            error = decode_error(answer)
+            self._answers.add(error)
+            raise error
         if isinstance(answer, QuorateError):
             raise answer
         peer.forget(call.id)

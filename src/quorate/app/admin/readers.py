@@ -8,7 +8,7 @@ from typing import TypeAlias, TypeVar, final
 
 import msgspec
 
-from quorate.app.admin.connection import Admin
+from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.hosting.requests import Entries, Keys, Listed, Load, Request, Scan
 from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, open_catalog, read_record
 from quorate.app.state.cluster import ClusterStore
@@ -30,7 +30,7 @@ class WorkerReader:
     async def _ask(self, request: Request, result: type[T]) -> T:
         try:
             return await self._admin.ask_any(request, result)
-        except Unreachable as error:
+        except NoWorker as error:
             raise Unreachable(f"{error}; start one, or let `quorate app` read the database with --store") from None
         except LimitExceeded:
             raise LimitExceeded("a value is too large for a worker's answer: pass --store to `quorate app`") from None

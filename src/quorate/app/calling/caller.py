@@ -278,6 +278,8 @@ class Caller:
     def _explain(self, reference: Reference, refusal: QuorateError | None) -> QuorateError:
         """Return the error of a call that no worker took. The last refusal says little if no worker is left."""
         name, app = reference.definition.name, reference.definition.app.name
+        if self._watcher.outdated_by:
+            return Unreachable(f"{reference}: this process does not know the workers: {self._watcher.outdated_by}")
         workers = [worker for worker in self._table.workers.values() if name in worker.offers]
         if not workers:
             return Unreachable(

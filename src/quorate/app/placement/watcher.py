@@ -25,6 +25,8 @@ class TableWatcher:
 
     def __init__(self, client: Client) -> None:
         self.table: Final = Table()
+        self.outdated_by = ""
+        """Why the table cannot be read again, as after a restore of the cluster. Empty while it is followed."""
         self._client = client
         self._waiting: list[asyncio.Future[None]] = []
         self._listeners: list[Callable[[], None]] = []
@@ -57,6 +59,7 @@ class TableWatcher:
 
     async def _read(self) -> None:
         rows = await self._client.range(prefix=LIVE)
+        self.outdated_by = ""
         self.table.clear()
         for row in rows:
             self._put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
@@ -100,6 +103,7 @@ class TableWatcher:
             try:
                 return await self._read()
             except QuorateError as error:
+                self.outdated_by = str(error)
                 _log.warning("cannot read the app's table: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import ipaddress
 import socket
 from collections.abc import Iterable
 
@@ -9,11 +11,30 @@ from quorate import aio
 from quorate.api import node as threaded
 from quorate.backends.urls import is_service_url, parse_service_url
 from quorate.client.urls import parse_url
-from quorate.errors import AccessDenied, Unsupported
+from quorate.engine.addresses import parse_address
+from quorate.errors import AccessDenied, ConfigError, Unsupported
 
-__all__ = ["advertised_address", "find_hosts", "find_own_host", "is_any_host"]
+__all__ = ["advertised_address", "choose_addresses", "split_advertised"]
 
 DISCARD_PORT = 9
+
+
+async def choose_addresses(
+    target: aio.Client | aio.Node | threaded.Node | str | None, listen: str | None, advertise: str | None
+) -> tuple[str, str | None]:
+    """Return where to listen and what to advertise. Raises ConfigError if other workers could not use ``advertise``."""
+    host = split_advertised(advertise)[0] if advertise else None
+    if listen is not None and not is_any_host(listen):
+        return listen, advertise or None
+    own_host = await asyncio.get_running_loop().run_in_executor(None, find_own_host, await find_hosts(target))
+    host = host or own_host
+    # A socket serves one family, so it must be that of the advertised address. A name may stand for either.
+    is_ipv6 = host.startswith("[")
+    if listen is None:
+        listen = f"{host if is_ipv6 and not own_host.startswith('[') else own_host}:0"
+    elif is_ipv6 or _is_ip_address(host):
+        listen = f"{'[::]' if is_ipv6 else '0.0.0.0'}:{listen.rpartition(':')[2]}"
+    return listen, advertise or own_host
 
 
 async def find_hosts(target: aio.Client | aio.Node | threaded.Node | str | None) -> list[str]:
@@ -65,4 +86,36 @@ def advertised_address(advertise: str | None, address: str) -> str:
     """
     if advertise is None:
         return address
-    return advertise if ":" in advertise.rpartition("]")[2] else f"{advertise}:{address.rpartition(':')[2]}"
+    host, port = split_advertised(advertise)
+    return f"{host}:{port or address.rpartition(':')[2]}"
+
+
+def split_advertised(advertise: str) -> tuple[str, str]:
+    """Return the host, in brackets if it is an IPv6 address, and the port if there is one. Raises ConfigError.
+
+    >>> split_advertised("fd00::7"), split_advertised("[::1]:7500"), split_advertised("h1")
+    (('[fd00::7]', ''), ('[::1]', '7500'), ('h1', ''))
+    """
+    host, port = advertise, ""
+    if ":" in advertise and _is_ip_address(advertise):
+        host = f"[{advertise}]"
+    elif ":" in advertise.rpartition("]")[2]:
+        host, _, port = advertise.rpartition(":")
+    try:
+        is_valid = parse_address(f"{host}:{port or 1}").path is None and not is_any_host(f"{host}:1")
+    except ConfigError:
+        is_valid = False
+    if not is_valid:
+        raise ConfigError(
+            f"cannot advertise {advertise!r}: expected an address at which other workers reach this one, as HOST, "
+            "HOST:PORT or [IPv6]:PORT"
+        )
+    return host, port
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True

@@ -17,6 +17,7 @@ from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, fitted
 from quorate.client._client import NativeClient
+from quorate.client.outcomes import member_error
 from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
@@ -139,6 +140,12 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
     for address, id in ids.items():
         if id in by_node:  # it answered at another address, such as a mapped port
             by_node.pop(address, None)
+        elif address in by_node and id in names:
+            by_node[address]["name"] = names[id]
+    if any("term" in status for status in by_node.values()):
+        for status in by_node.values():
+            if "error" in status:
+                status["error"] = member_error(status["error"])
     return [_normalize(status, names) for status in by_node.values()]
 
 
@@ -191,7 +198,8 @@ def _show(members: list[dict[str, Any]]) -> None:
     rows = []
     for member in members:
         if "term" not in member:
-            rows.append(["?", visible(member["address"]), "no answer", *[""] * (len(columns) - 3)])
+            name = visible(member.get("name", "unknown"))
+            rows.append([name, visible(member["address"]), "no answer", *[""] * (len(columns) - 3)])
             continue
         memory = member.get("memory", {}).get("resident", 0) / (1 << 20)
         lag = max(highest_commit - member["applied"], 0)
@@ -204,7 +212,7 @@ def _show(members: list[dict[str, Any]]) -> None:
     out.print(fitted(out, columns, rows, left=3, spare=("commit", "MiB", "sessions", "term")))
     for member in members:
         if "error" in member:
-            out.print(visible(f"{member['address']}: {member['error']}"))
+            out.print(visible(f"{member.get('name', member['address'])}: {member['error']}"))
         elif member.get("durability") == "memory":
             out.print(f"{visible(member['name'])}: stores nothing on disk (durability=memory)")
         if member.get("trouble"):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from quorate.client._client import NativeClient
+from quorate.client.outcomes import member_error
 from quorate.client.urls import Target
 from quorate.engine._engine import Secret
 from quorate.engine.messages import Kind, backup_query, decode_status
@@ -69,7 +70,7 @@ def save_running(target: Target, file: Path, *, timeout: float, progress: Progre
             except AccessDenied:
                 raise
             except (NotHappened, Indeterminate, Unsupported) as error:
-                failures.append(f"{address}: {error}")
+                failures.append(f"{address}: {member_error(str(error))}")
                 continue
             _publish(written, file)
             return meta

@@ -85,6 +85,7 @@ def run(
 
     Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option is invalid.
     """
+    from quorate.app.transport.addresses import split_advertised
     from quorate.cli.commands.app.loading import load
     from quorate.cli.commands.app.workers import WorkerSettings, run_worker, supervise, worker_command
 
@@ -93,7 +94,7 @@ def run(
     if store is not None:  # children inherit it, which keeps the password off their command lines
         os.environ["QUORATE_APP_STORE"] = store
     configure_logging(sys.stderr, level=log_level, log_format=log_format)
-    if workers > 1 and advertise is not None and ":" in advertise.rpartition("]")[2]:
+    if advertise and split_advertised(advertise)[1] and workers > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
     settings = WorkerSettings(
         target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format
