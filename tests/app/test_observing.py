@@ -161,7 +161,8 @@ async def test_one_trace_leads_from_a_request_through_calls_commits_and_a_messag
 
     def path(span):
         parent = span.parent and spans[span.parent.span_id]
-        return f"{path(parent)} > {span.name}" if parent else span.name
+        name = span.name + " (client)" * (span.kind.name == "CLIENT" and "rpc.method" in span.attributes)
+        return f"{path(parent)} > {name}" if parent else name
 
     async with run_app(app) as rig, app.connect(rig.client):
         async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as web:
@@ -170,19 +171,24 @@ async def test_one_trace_leads_from_a_request_through_calls_commits_and_a_messag
         spans = {span.context.span_id: span for span in exporter.get_finished_spans()}
         assert len({span.context.trace_id for span in spans.values()}) == 1
         assert sorted(path(span) for span in spans.values() if "Account" in span.name) == [
-            "POST /pay > Account.transfer",
-            "POST /pay > Account.transfer > Account.balance",
-            "POST /pay > Account.transfer > Account.credit",
-            "POST /pay > Account.transfer > Account.credit > commit Account",
-            "POST /pay > Account.transfer > commit Account",
+            "POST /pay > Account.transfer (client)",
+            "POST /pay > Account.transfer (client) > Account.transfer",
+            "POST /pay > Account.transfer (client) > Account.transfer > Account.balance (client)",
+            "POST /pay > Account.transfer (client) > Account.transfer > Account.balance (client) > Account.balance",
+            "POST /pay > Account.transfer (client) > Account.transfer > Account.credit",
+            "POST /pay > Account.transfer (client) > Account.transfer > Account.credit > commit Account",
+            "POST /pay > Account.transfer (client) > Account.transfer > commit Account",
         ]
         exporter.clear()
         await asyncio.gather(*map(account.at("anna").credit, (-1, 0)), return_exceptions=True)
     assert {
-        (span.parent, span.status.is_ok, span.attributes["error.type"]) for span in exporter.get_finished_spans()
+        (span.kind.name, span.parent is None, span.status.is_ok, span.attributes["error.type"])
+        for span in exporter.get_finished_spans()
     } == {
-        (None, True, "Refusal"),
-        (None, False, "ZeroDivisionError"),
+        ("CLIENT", True, True, "Refusal"),
+        ("SERVER", False, True, "Refusal"),
+        ("CLIENT", True, False, "ZeroDivisionError"),
+        ("SERVER", False, False, "ZeroDivisionError"),
     }
 
 

@@ -176,7 +176,7 @@ class _AcrossForks:
         return self._running if self._running.process == os.getpid() else self._reconnect()
 
     async def call(self, *arguments: Any, **named: Any) -> Any:
-        return await self._here().caller.call(*arguments, **named)
+        return await self._here().caller.calls().call(*arguments, **named)
 
     def stream(self, *arguments: Any, **named: Any) -> AsyncIterator[Any]:
-        return self._here().caller.stream(*arguments, **named)
+        return self._here().caller.calls().stream(*arguments, **named)

@@ -15,7 +15,8 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
-from quorate.app.calling.reference import Reference, add_reference, reference_class
+from quorate.app.calling.observed import ObservedCalls
+from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.model.context import MAYBE, CallId, Context, current, fingerprint
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
@@ -101,7 +102,11 @@ class Caller:
     ) -> Reference:
         """Return a reference whose calls go through this caller."""
         cls = self._classes.get(definition) or self._classes.setdefault(definition, reference_class(definition))
-        return cls(definition, self, key, slot, timeout, idempotency_key)
+        return cls(definition, self.calls() if self._injectors else self, key, slot, timeout, idempotency_key)
+
+    def calls(self) -> Calls:
+        """Return what a reference calls: this object, inside the observers if there are any."""
+        return ObservedCalls(self, self._extensions) if self._injectors else self
 
     async def call(
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]

@@ -10,7 +10,7 @@ from quorate.app.model.methods import Method
 from quorate.app.model.slots import Slot
 from quorate.errors import InvalidArgument, QuorateError
 
-__all__ = ["Reference", "add_reference", "reference_class", "target_of"]
+__all__ = ["Calls", "Reference", "add_reference", "reference_class", "target_of"]
 
 
 class Calls(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeAlias, final
@@ -13,7 +14,7 @@ from quorate.app.model.exceptions import Exceptions
 from quorate.app.model.headers import current_headers
 from quorate.errors import CallFailed, Indeterminate
 
-__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Proceed", "outcome_of"]
+__all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoing", "Proceed", "outcome_of"]
 
 
 class CallInfo(msgspec.Struct, frozen=True):
@@ -33,6 +34,8 @@ Proceed: TypeAlias = Callable[[], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
 Finish: TypeAlias = Callable[[BaseException | None], None]
 """Called once when something has ended, with its error. It may run in another context than the beginning."""
+Outgoing: TypeAlias = Callable[[], contextlib.AbstractContextManager[object]]
+"""Returns a block in which headers belong to one outgoing call."""
 
 
 def outcome_of(error: BaseException | None) -> str:
@@ -54,6 +57,10 @@ class Observer:
     def commit(self, component: str) -> Finish | None:
         """The current invocation hands changes to the store."""
         return None
+
+    def send(self, kind: str, component: str, method: str) -> contextlib.AbstractContextManager[Outgoing]:
+        """Return a block that lasts as long as an outgoing call. Only observers that add headers are asked."""
+        return contextlib.nullcontext(contextlib.nullcontext)
 
     def inject(self, headers: dict[str, str]) -> None:
         """Add headers to an outgoing call or message."""

@@ -15,6 +15,9 @@ __all__ = ["current_headers", "headers"]
 HEADERS_MAX: Final = 64
 HEADER_BYTES_MAX: Final = 8192
 """The size of all names and values together."""
+TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage")
+TRACE_BYTES_MAX: Final = 16384
+"""These have room of their own, because the W3C allows 8,192 bytes of baggage alone."""
 
 current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)
 
@@ -27,21 +30,29 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
     ...     dict(current)
     {'request_id': 'r1', 'user': 'anna'}
 
-    Raises InvalidArgument if a value is not text, and LimitExceeded beyond 64 headers or 8,192 bytes.
+    Raises InvalidArgument if a value is not text, and LimitExceeded beyond 64 headers or 8,192 bytes. The headers of
+    a trace do not count toward that.
     """
     merged = {**(current_headers.get() or {}), **values}
-    size = sum(_size(name, value) for name, value in merged.items())
-    is_too_large = size > HEADER_BYTES_MAX or len(merged) > HEADERS_MAX
-    if values and is_too_large:  # reading never fails, although a trace may have added to full headers
-        raise LimitExceeded(
-            f"the headers are too large ({len(merged)} with {size} bytes): at most {HEADERS_MAX} with "
-            f"{HEADER_BYTES_MAX} bytes fit; pass large values as arguments"
-        )
+    if values:  # reading never fails, although a propagator may have added to full headers
+        trace: dict[str, str] = {name: merged[name] for name in TRACE_HEADERS if name in merged}
+        _check_size({name: value for name, value in merged.items() if name not in trace}, HEADER_BYTES_MAX)
+        if not trace.keys().isdisjoint(values):
+            _check_size(trace, TRACE_BYTES_MAX)
     token = current_headers.set(merged)
     try:
         yield MappingProxyType(merged)
     finally:
         current_headers.reset(token)
+
+
+def _check_size(values: Mapping[str, str], bytes_max: int) -> None:
+    size = sum(_size(name, value) for name, value in values.items())
+    if size > bytes_max or len(values) > HEADERS_MAX:
+        raise LimitExceeded(
+            f"the headers are too large ({len(values)} with {size} bytes): at most {HEADERS_MAX} with "
+            f"{bytes_max} bytes fit; pass large values as arguments"
+        )
 
 
 def _size(name: str, value: str) -> int:
