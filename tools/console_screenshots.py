@@ -2,8 +2,9 @@
 
     python tools/console_screenshots.py                  # docs/images/console.png
     python tools/console_screenshots.py --all DIRECTORY  # also every page: light, dark, and on a phone
+    python tools/console_screenshots.py --trouble DIRECTORY  # only the app page: with a backlog, and its database down
 
-It needs playwright, and chromium on the PATH.
+It needs playwright, chromium on the PATH, and PostgreSQL for --trouble.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import functools
 import json
 import math
 import random
@@ -18,12 +20,14 @@ import shutil
 import subprocess
 import sys
 import time
-from datetime import timedelta
+from collections.abc import Awaitable, Callable
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import Any
 
 import quorate.app as q
-from quorate import aio
-from quorate.testing import ProcessCluster
+from quorate import QuorateError, aio
+from quorate.testing import PostgresServer, ProcessCluster
 
 TOOLS = Path(__file__).resolve().parent
 PAGES = {
@@ -34,7 +38,7 @@ PAGES = {
     "coordination": "coordination",
 }
 
-app = q.App("shop")
+app = q.App("shop", version="2.4.1")
 
 
 @app.sharded(slots=256)
@@ -55,8 +59,20 @@ class Cart(q.Component[str]):
         """Return the items."""
         return await self.state.get(dict[str, int], default={})
 
+    @q.call(idempotent=True)
+    async def neglect(self) -> None:
+        """Set a reminder that is overdue."""
+        await self.remind("invoice", at=datetime.now(timezone.utc) - timedelta(minutes=12))
+
+    @q.call(timeout=600)
+    async def check_out(self) -> None:
+        """Wait for a payment provider that hangs."""
+        await asyncio.sleep(600)
+
     async def on_reminder(self, name: str) -> None:
         """Empty the cart."""
+        if name == "invoice":
+            raise ConnectionError("the mail server refuses connections")
         await self.state.delete()
 
 
@@ -86,7 +102,8 @@ async def shop() -> None:
     """Call the carts at a rate that rises and falls."""
     while True:
         cart = Cart.at(f"user-{random.randrange(500):03}", timeout=30)
-        await (cart.add(random.choice(["tea", "mug", "kettle"])) if random.random() < 0.2 else cart.items())
+        with contextlib.suppress(QuorateError):  # as in an outage
+            await (cart.add(random.choice(["tea", "mug", "kettle"])) if random.random() < 0.2 else cart.items())
         await asyncio.sleep(0.02 + 0.008 * math.sin(time.monotonic() / 5))
 
 
@@ -104,7 +121,34 @@ async def coordinate(client: aio.Client) -> None:
         await asyncio.create_task(client.lock("migrations").acquire(timeout=600))
 
 
-async def photograph(url: str, link: str, seconds: float, directory: Path | None) -> None:
+async def photograph_looks(page: Any, directory: Path, name: str) -> None:
+    """Take pictures of a page: light, dark, and on a phone."""
+    for look, width in (("light", 1280), ("dark", 1280), ("phone", 390)):
+        await page.emulate_media(color_scheme="dark" if look == "dark" else "light")
+        await page.set_viewport_size({"width": width, "height": 720})
+        await page.screenshot(path=directory / f"{name}-{look}.png", full_page=True, scale="css")
+
+
+async def photograph_trouble(page: Any, directory: Path, database: PostgresServer, kill: Callable[[], None]) -> None:
+    """Lose a worker, cause a backlog, and then stop the database."""
+    kill()
+    await page.wait_for_selector("#events .badge:text('lost')")
+    await Cart.at("user-700", timeout=30).neglect()
+    for _ in range(120):
+        await Cart.at("user-701", timeout=30).add("samovar")
+    hanging = [asyncio.create_task(Cart.at("user-702", timeout=600).check_out()) for _ in range(3)]
+    await page.wait_for_selector("#reasons :text('waiting messages')", timeout=120_000)
+    await photograph_looks(page, directory, "backlog")
+    database.stop()
+    await page.wait_for_selector("#store .badge:text('down')")
+    await photograph_looks(page, directory, "database-down")
+    for call in hanging:
+        call.cancel()
+
+
+async def photograph(
+    url: str, link: str, seconds: float, directory: Path | None, trouble: Callable[[Any], Awaitable[None]] | None
+) -> None:
     """Load the shop, and take the pictures."""
     from playwright.async_api import async_playwright
 
@@ -117,17 +161,18 @@ async def photograph(url: str, link: str, seconds: float, directory: Path | None
         await page.goto(link)
         base = page.url
         await page.goto(base + "app")
-        await asyncio.sleep(seconds)
-        await page.screenshot(path=TOOLS.parent / "docs/images/console.png", full_page=True)
+        if trouble is not None:
+            await page.wait_for_selector(".heading .badge:text('healthy')")
+            await trouble(page)
+        else:
+            await asyncio.sleep(seconds)
+            await page.screenshot(path=TOOLS.parent / "docs/images/console.png", full_page=True)
         if directory is not None:
             tasks.append(asyncio.create_task(coordinate(client)))
             await asyncio.sleep(3)
             for name, path in PAGES.items():
                 await page.goto(base + path)
-                for look, width in (("light", 1280), ("dark", 1280), ("phone", 390)):
-                    await page.emulate_media(color_scheme="dark" if look == "dark" else "light")
-                    await page.set_viewport_size({"width": width, "height": 720})
-                    await page.screenshot(path=directory / f"{name}-{look}.png", full_page=True, scale="css")
+                await photograph_looks(page, directory, name)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
@@ -137,6 +182,7 @@ def main() -> None:
     """Start the processes, and end them afterwards."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--all", type=Path, metavar="DIRECTORY")
+    parser.add_argument("--trouble", type=Path, metavar="DIRECTORY")
     parser.add_argument("--seconds", type=float, default=58, help="how long the charts fill")
     options = parser.parse_args()
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
@@ -147,11 +193,28 @@ def main() -> None:
             stack.callback(process.kill)
             return process
 
-        for number, zone in enumerate("abc", 1):
-            start("app", "run", "console_screenshots:app", f"--name=web-{number}", f"--zone=zone-{zone}")
+        database = stack.enter_context(PostgresServer()) if options.trouble else None
+        store = "cluster" if database is None else database.store_url("shop")
+        workers = [
+            start(
+                "app",
+                "run",
+                "console_screenshots:app",
+                f"--name=web-{number}",
+                f"--zone=zone-{zone}",
+                f"--store={store}",
+            )
+            for number, zone in enumerate("abc", 1)
+        ]
+        trouble = None
+        if database is not None:
+            trouble = functools.partial(
+                photograph_trouble, directory=options.trouble, database=database, kill=workers[-1].kill
+            )
         output = start("console", "--allow-actions", "--json").stdout
         assert output is not None, "it is a pipe"
-        asyncio.run(photograph(cluster.url, json.loads(output.readline())["url"], options.seconds, options.all))
+        link = json.loads(output.readline())["url"]
+        asyncio.run(photograph(cluster.url, link, options.seconds, options.all, trouble))
 
 
 if __name__ == "__main__":

@@ -65,10 +65,40 @@ groups:
         annotations:
           summary: "No worker answers."
 
+      # With --workers, the supervisor answers a scrape even if none of its processes runs.
+      - alert: QuorateWorkerNotReady
+        expr: quorate_app_process_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.process }} at {{ $labels.instance }} serves no calls. See its log."
+
+      - alert: QuorateWorkerCrashing
+        expr: increase(quorate_app_process_restarts_total[10m]) > 3
+        labels: {severity: critical}
+        annotations:
+          summary: "Process {{ $labels.process }} at {{ $labels.instance }} keeps exiting. See its log."
+
+      - alert: QuorateStoreDown
+        expr: min by (app) (quorate_app_store_up) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A worker of {{ $labels.app }} cannot read its store. See `quorate app status {{ $labels.app }}`."
+
+      - alert: QuorateSlotsWithoutOwner
+        expr: max by (app, component) (quorate_app_unowned_slots) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker serves some keys of {{ $labels.component }}. See `quorate app status {{ $labels.app }}`."
+
+      # The first part sees rare calls, and the second also those that fail before they start, as in on_activate.
       - alert: QuorateCallsFailing
         expr: |
           sum by (app, component) (rate(quorate_app_calls_total{outcome=~"error|refused|interrupted"}[5m]))
             / sum by (app, component) (rate(quorate_app_calls_total[5m])) > 0.05
+          or max by (app, component) (quorate_app_health_reason{reason="calls_failing"})
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -88,11 +118,24 @@ groups:
         annotations:
           summary: "A key of {{ $labels.component }} gets more calls than it can handle."
 
+      - alert: QuorateBacklog
+        expr: max by (app, component, reason) (quorate_app_health_reason{reason=~"messages_waiting|reminders_overdue"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Stored work of {{ $labels.component }} does not move. See `quorate app status {{ $labels.app }}`."
+
       - alert: QuorateMessageSetAside
-        expr: |
-          increase(quorate_app_events_total{event="set_aside"}[1h]) > 0
-            # increase() misses the first event of a new series.
-            or (quorate_app_events_total{event="set_aside"} > 0 unless quorate_app_events_total offset 1h)
+        expr: max by (app, component) (quorate_app_backlog{kind="set_aside"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "A message could not be delivered. See `quorate app messages {{ $labels.app }}`."
+
+      - alert: QuorateWorkerUnhealthy
+        expr: |
+          quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy"}
+            or quorate_app_health{status="unknown"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports trouble, or hangs. See `quorate app status {{ $labels.app }}`."

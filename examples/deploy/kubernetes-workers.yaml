@@ -55,7 +55,7 @@ spec:
           args:
             - --listen=0.0.0.0:7500
             - --advertise=$(POD_IP)
-            - --http=0.0.0.0:7480
+            - --http=0.0.0.0:7480  # "--http=[::]:7480" if pods have IPv6 addresses
             - --log-format=json
           env:
             - name: POD_IP

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from typing import Any
 
 import pytest
@@ -110,3 +111,35 @@ def test_worker_that_listens_everywhere_advertises_a_reachable_address() -> None
                 assert await Cart.at("anna").add(5) == 5
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+@pytest.mark.parametrize(
+    ("listen", "advertise"),
+    [(None, "::1"), ("0.0.0.0:0", "::1"), ("[::]:0", "::1"), ("[::1]:0", "[::1]"), ("[::]:0", "127.0.0.1"),
+     ("[::]:0", None)],
+)  # fmt: skip
+def test_worker_is_reachable_at_a_bare_address_of_either_family(listen: str | None, advertise: str | None) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+
+    async def main() -> int:
+        async with (
+            quorate.aio.local() as client,
+            app.run(client, listen=listen, advertise=advertise, ttl=60),
+            app.connect(client),
+        ):
+            return await Cart.at("anna", timeout=30).add(1)
+
+    assert asyncio.run(main()) == 1
+
+
+@pytest.mark.parametrize("advertise", ["0.0.0.0", "::", ":7500", "h:port", "h:0", "::1:::7500", "unix:/path"])
+def test_address_that_nobody_could_use_is_not_advertised(advertise: str) -> None:
+    async def main() -> None:
+        async with quorate.aio.local() as client, app.run(client, advertise=advertise):
+            pass
+
+    with pytest.raises(quorate.ConfigError, match="cannot advertise"):
+        asyncio.run(main())

@@ -17,7 +17,7 @@ from quorate.app.hosting.requests import Examine, Measure
 from quorate.app.hosting.traffic import Tally, Traffic
 from quorate.app.hosting.verdict import Report, judge
 from quorate.app.hosting.vitals import RUNNING_MAX
-from quorate.app.placement.history import EVENTS_MAX, History
+from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
 from quorate.app.state.binding import Record, read_record
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
@@ -65,7 +65,7 @@ async def read_status(admin: Admin) -> Document:
 async def read_health(admin: Admin, seconds: float, history: History | None = None) -> Document:
     """Return the verdict and its facts, for which workers have ``seconds`` to answer. None stands for unknown.
 
-    The events are those that the oldest worker has seen, and then those of ``history``.
+    The events are those that the oldest worker has seen. A ``history`` keeps them, and adds its own.
     """
     shown = "unknown"
     with contextlib.suppress(Unsupported):
@@ -74,12 +74,13 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     verdict = judge(admin.table, answers)
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}
     probes = {report.is_store_up for report in reports.values()}
-    running = [
+    running: list[Document] = [
         msgspec.structs.asdict(call) | {"worker": name} for name, report in reports.items() for call in report.running
     ]
     events = [event for report in reports.values() for event in report.events]
     if history is not None:
-        events = [*(event for event in events if event.at < history.started_at), *history.events]
+        history.add_earlier(events)
+        events = list(history.events)
     return {
         "health": {"status": verdict.status, "reasons": [reason._asdict() for reason in verdict.reasons]},
         "store": {
@@ -97,7 +98,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
         "events": [
             {"at": timestamp(event.at), "kind": event.kind, "worker": event.worker, "to": event.to or None,
              "slots": event.slots or None}
-            for event in reversed(events[-EVENTS_MAX:])
+            for event in reversed(events)
         ],
     }  # fmt: skip
 

@@ -32,6 +32,8 @@ FRESH_SECONDS: Final = 0.5
 COUNT_SECONDS: Final = 15.0
 COUNT_SECONDS_MAX: Final = 120.0
 """The shortest and the longest pause between two counts for the metrics."""
+SLOW_COUNT_SECONDS: Final = 0.1
+"""A report does not wait for a count that takes longer, if the last one is recent."""
 SCRAPED_SECONDS: Final = 600.0
 """For how long after a scrape the backlog is counted for the next one."""
 STALE_SECONDS: Final = 15.0
@@ -133,9 +135,12 @@ class Vitals:
     async def report(self, until: float, *, for_app: bool) -> Report:
         """Return fresh facts, or the latest ones at ``until``. ``for_app`` adds the backlog and the events."""
         tasks = self._probe.refresh(FRESH_SECONDS)
-        pause = min(max(10 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
+        pause = min(max(30 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
         if for_app:
-            tasks += self._count.refresh(pause)
+            counting = self._count.refresh(pause)
+            is_recent = self._backlog is not None and time.monotonic() - self._count.ended_at < 2 * pause
+            if not is_recent or self._count_seconds < SLOW_COUNT_SECONDS:
+                tasks += counting
         if tasks:
             await asyncio.wait(tasks, timeout=max(until - time.monotonic(), 0.0))
         report = self._facts(backlog_age_max=pause + STALE_SECONDS if for_app else 0.0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
+from collections.abc import Sequence
 from typing import Final, final
 
 import msgspec
@@ -13,7 +14,7 @@ from quorate.app.model.slots import SlotId
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 
-__all__ = ["EVENTS_MAX", "Event", "History"]
+__all__ = ["Event", "History"]
 
 EVENTS_MAX: Final = 50
 MOVES_SECONDS: Final = 1.0
@@ -32,11 +33,11 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @final
 class History:
-    """The latest events since ``started_at``, the oldest first."""
+    """The latest events, the oldest first."""
 
     def __init__(self, watcher: TableWatcher) -> None:
-        self.started_at: Final = time.time()
-        self.events: Final[deque[Event]] = deque(maxlen=EVENTS_MAX)
+        self._started_at = time.time()
+        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._table = watcher.table
         self._changes = self._table.placement_changes
         self._workers: dict[str, Worker] = dict(self._table.workers)
@@ -45,6 +46,12 @@ class History:
         self._is_counting = False
         self._count_moves()
         watcher.listen(self._changed)
+
+    def add_earlier(self, events: Sequence[Event]) -> None:
+        """Put events that another process has seen before those that this one knows."""
+        since = min(self._started_at, self.events[0].at) if self.events else self._started_at
+        earlier = [event for event in events if event.at < since]
+        self.events = deque([*earlier, *self.events], maxlen=EVENTS_MAX)
 
     def _changed(self) -> None:
         if self._changes != self._table.placement_changes:

@@ -1,0 +1,249 @@
+"""Each alert rule fires when its situation is caused, and not before. tests/postgres has the outage of the store."""
+
+import asyncio
+import contextlib
+import errno
+import re
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+import quorate.aio
+from app.admin.conftest import impatient
+from app.clinic import Refusal, clinic, eventually, healthy, hurry, worker
+from app.conftest import address, url
+from app.event_loop import in_event_loop
+from cli.alerts import RULES, check_alerts, needs_promtool, value
+from cli.running import Command, fetch, is_listening, until
+from node.clusters import Cluster
+from node.test_unknown_peers import hello
+from postgres.conftest import cluster
+from quorate import CallFailed, Indeterminate, Overloaded, RequestTimeout
+from quorate.app.hosting import verdict, vitals
+from quorate.node.metrics import metrics_text
+from quorate.store import commands
+
+__all__ = ["address", "cluster", "impatient", "url"]
+
+ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
+WORKERS = "quorate-workers"
+
+
+def test_every_rule_has_a_test():
+    tests = Path(__file__).read_text() + (Path(__file__).parents[1] / "postgres" / "test_outage_health.py").read_text()
+    assert [name for name in ALERTS if f'"{name}"' not in tests] == []
+
+
+# Nodes
+
+
+def scrape(nodes):
+    return [metrics_text([node.status()]) if node.running else None for node in nodes.nodes.values()]
+
+
+@needs_promtool
+@pytest.mark.slow
+def test_lost_members_raise_alerts():
+    with Cluster() as nodes:
+        leader, before = nodes.leader(), scrape(nodes)
+        first, second = (node for node in nodes.running if node is not leader)
+        first.stop()
+        for _ in range(101):
+            for pending in [leader.propose(commands.put("k", "v"), timeout=60) for _ in range(100)]:
+                pending.wait()
+        check_alerts("quorate", before, scrape(nodes), "QuorateNodeDown", "QuorateFollowerBehind")
+        leader.stop()
+        until(lambda: second.status()["leader"] is None)
+        check_alerts("quorate", before, scrape(nodes), "QuorateNoLeader")
+
+
+@needs_promtool
+def test_elections_and_another_cluster_raise_alerts():
+    with Cluster() as nodes:
+        leader = nodes.leader()
+        before = scrape(nodes)
+        host, _, port = str(leader.first_members[leader.id][1]).rpartition(":")
+        with socket.create_connection((host, int(port))) as stranger:
+            stranger.sendall(hello(b"someone else's..", 2, 1))
+            until(lambda: leader.status()["connections"]["wrong_cluster"])
+        check_alerts("quorate", before, scrape(nodes), "QuorateWrongCluster", quiet=["QuorateFrequentElections"])
+        leader.stop()
+        until(lambda: any(node.status()["role"] == "leader" for node in nodes.running))
+        check_alerts("quorate", before, scrape(nodes), "QuorateFrequentElections")
+
+
+@needs_promtool
+def test_slow_and_full_disks_raise_alerts(tmp_path):
+    with Cluster(1, tmp_path, faults=True) as nodes:
+        node, faults = nodes.leader(), nodes.faults["a"]
+
+        def has_written_until(name, least, **labels):
+            with contextlib.suppress(Indeterminate, Overloaded):
+                node.execute(commands.put("k", bytes(100_000 if name.endswith("full") else 1)), timeout=1.0)
+            return value(scrape(nodes)[0], name, **labels) >= least
+
+        # The disk of this machine may be slow without any help, so there is no scrape from before.
+        faults.slow("sync", seconds=0.03)
+        until(lambda: has_written_until("quorate_disk_sync_seconds", 0.02, quantile="0.99"))
+        faults.clear()
+        before = scrape(nodes)
+        check_alerts("quorate", [None], before, "QuorateDiskSlow")
+        faults.fail("allocate", error=errno.ENOSPC)
+        until(lambda: has_written_until("quorate_disk_full", 1))
+        check_alerts("quorate", before, scrape(nodes), "QuorateDiskFull")
+        faults.clear()
+
+
+# Workers
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    hurry(monkeypatch)
+    return clinic()
+
+
+async def scrape_with(patient, name, **labels):
+    return [await eventually(lambda: value(text := patient.scrape(), f"quorate_app_{name}", **labels) and text)]
+
+
+@contextlib.asynccontextmanager
+async def situation(patient, *names, quiet=()):
+    """Yield the client of a healthy app, and a list for the scrape of what the block has caused."""
+    async with healthy(patient) as client:
+        before, after = await scrape_with(patient, "health", status="healthy"), []
+        yield client, after
+    check_alerts(WORKERS, before, after, *names, quiet=quiet)
+
+
+@needs_promtool
+@in_event_loop
+async def test_busy_app_raises_no_alert(patient):
+    async with situation(patient, quiet=set(ALERTS) - {"QuorateWorkLate"}) as (_, after):
+        await patient.ward("a").refer("b", 5)
+        await patient.ward("a").plan(3600)
+        for _ in range(5):
+            with pytest.raises(Refusal):
+                await patient.ward("a").visit(False)
+        after += await scrape_with(patient, "health", status="healthy")
+
+
+@needs_promtool
+@pytest.mark.parametrize(("part", "calls"), [("doctor", 1), ("bed", 3)], ids=["rare calls", "activations"])
+@in_event_loop
+async def test_failing_calls_raise_an_alert(part, calls, patient):
+    async with situation(patient, "QuorateCallsFailing") as (_, after):
+        patient.broken.add(part)
+        for _ in range(calls):
+            with pytest.raises(CallFailed):
+                await patient.ward("a").visit()
+        after += await scrape_with(patient, "health_reason" if calls > 1 else "calls_total")
+
+
+@needs_promtool
+@in_event_loop
+async def test_overloaded_key_raises_an_alert(patient):
+    async with situation(patient, "QuorateKeyOverloaded") as (_, after):
+        patient.broken.add("surgeon")
+        calls = [asyncio.ensure_future(patient.ward("a").operate()) for _ in range(1100)]
+        after += await scrape_with(patient, "events_total", event="overloaded")
+        patient.broken.clear()
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert {type(outcome) for outcome in outcomes} <= {type(None), Overloaded, RequestTimeout}
+
+
+@needs_promtool
+@in_event_loop
+async def test_overdue_reminder_raises_alerts(patient):
+    async with situation(patient, "QuorateBacklog", "QuorateWorkLate") as (_, after):
+        patient.broken.add("nurse")
+        await patient.ward("a").plan(-600)
+        await scrape_with(patient, "lateness_seconds_count")
+        after += await scrape_with(patient, "health_reason", reason="reminders_overdue")
+
+
+@needs_promtool
+@in_event_loop
+async def test_messages_for_a_component_without_a_worker_raise_alerts(patient, monkeypatch):
+    async with quorate.aio.local() as client, worker(patient, client, labels=[]):
+        async with worker(clinic(), client, "w2"):
+            before = await scrape_with(patient, "health", status="healthy")
+        monkeypatch.setattr(verdict, "LATE_SECONDS", 0.0)
+        await patient.ward("a").refer("lab")
+        after = await scrape_with(patient, "health_reason", reason="messages_waiting")
+    check_alerts(WORKERS, before, after, "QuorateSlotsWithoutOwner", "QuorateBacklog")
+
+
+@needs_promtool
+@in_event_loop
+async def test_set_aside_message_raises_an_alert_also_after_a_restart(patient, impatient):
+    async with quorate.aio.local() as client:
+        async with worker(patient, client):
+            before = await scrape_with(patient, "health", status="healthy")
+            patient.broken.add("doctor")
+            await patient.ward("a").refer("b")
+            await scrape_with(patient, "backlog", kind="set_aside")
+        async with worker(successor := clinic(), client):
+            after = await scrape_with(successor, "backlog", kind="set_aside")
+    check_alerts(WORKERS, before, after, "QuorateMessageSetAside")
+
+
+@needs_promtool
+@in_event_loop
+async def test_key_that_reports_trouble_raises_an_alert(patient, monkeypatch):
+    monkeypatch.setattr("quorate.app.checkup.PAUSE_SECONDS", 0.05)
+    async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):
+        await patient.ward("a").visit()
+        patient.broken.add("oxygen")
+        after += await scrape_with(patient, "health_reason", reason="keys_unhealthy")
+
+
+@needs_promtool
+@in_event_loop
+async def test_blocked_event_loop_raises_an_alert(patient, monkeypatch):
+    async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):
+        monkeypatch.setattr(vitals, "STALE_SECONDS", 0.1)
+        time.sleep(0.1)
+        after.append(patient.scrape())
+
+
+CRASHING = """
+import os
+import quorate.app as q
+
+app = q.App("crashing")
+
+@app.daemon(per="worker")
+class Fuse(q.Component[None]):
+    async def on_activate(self):
+        self.every(0.05, self.check)
+
+    async def check(self):
+        if os.path.exists("blown"):
+            os._exit(1)
+
+if os.path.exists("blown"):
+    os._exit(1)
+"""
+
+
+@needs_promtool
+@pytest.mark.slow
+def test_workers_that_crash_in_a_loop_or_are_gone_raise_alerts(url, tmp_path):
+    def scrape_when(condition):
+        return [until(lambda: is_listening(path) and condition(text := fetch(path, "/metrics")[1]) and text)]
+
+    (tmp_path / "crashing.py").write_text(CRASHING)
+    path = str(tmp_path / "http")
+    with Command(
+        "app", "run", "crashing:app", "--workers=2", "--http=unix:http", cwd=tmp_path, QUORATE_URL=url
+    ) as command:
+        before = scrape_when(lambda text: value(text, "quorate_app_process_ready") == 2)
+        (tmp_path / "blown").touch()
+        after = scrape_when(lambda text: (value(text, "quorate_app_process_restarts_total") or 0) >= 3)
+        check_alerts(WORKERS, before, after, "QuorateWorkerCrashing", "QuorateWorkerNotReady")
+        command.end()
+    assert not is_listening(path)
+    check_alerts(WORKERS, before, [None], "QuorateWorkerDown", "QuorateNoWorkers")
