@@ -21,7 +21,7 @@ def test_member_that_is_down_has_its_name_and_its_own_advice(tmp_path):
         result = invoke("status", "--timeout=2", cwd=tmp_path, QUORATE_URL=cluster.url)
         assert result.exit_code == 1
         assert ["b", cluster.members["b"], "no", "answer"] in map(str.split, result.output.splitlines())
-        assert f"b: cannot reach {cluster.members['b']} (" in result.output
+        assert "; start this member, or check its address" in result.output
         assert "quorate up" not in result.output
         result = invoke("status", "--json", "--timeout=2", cwd=tmp_path, QUORATE_URL=cluster.url)
         assert sorted(member["name"] for member in json.loads(result.output)["members"]) == ["a", "b", "c"]

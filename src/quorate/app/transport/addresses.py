@@ -32,7 +32,7 @@ async def choose_addresses(
     is_ipv6 = host.startswith("[")
     if listen is None:
         listen = f"{host if is_ipv6 and not own_host.startswith('[') else own_host}:0"
-    elif is_ipv6 or _is_ip_address(host):
+    elif listen.startswith(("0.0.0.0:", "[::]:")) and _is_ip_address(host.strip("[]")):
         listen = f"{'[::]' if is_ipv6 else '0.0.0.0'}:{listen.rpartition(':')[2]}"
     return listen, advertise or own_host
 

@@ -212,7 +212,7 @@ def _show(members: list[dict[str, Any]]) -> None:
     out.print(fitted(out, columns, rows, left=3, spare=("commit", "MiB", "sessions", "term")))
     for member in members:
         if "error" in member:
-            out.print(visible(f"{member.get('name', member['address'])}: {member['error']}"))
+            out.print(visible(f"{member['address']}: {member['error']}"))
         elif member.get("durability") == "memory":
             out.print(f"{visible(member['name'])}: stores nothing on disk (durability=memory)")
         if member.get("trouble"):
