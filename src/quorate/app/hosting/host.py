@@ -93,6 +93,7 @@ class Host:
         self.facilities: Final = facilities
         self.agenda: Final = Agenda(facilities, self._do_chore)
         self._outbox = Outbox(definitions, caller, facilities.problems)
+        self._outcomes = facilities.problems.outcomes
         self._storage = storage
         self._caller = caller
         self._provide = provide
@@ -128,12 +129,12 @@ class Host:
             incoming = kind(call, method, answer)
         else:
             incoming = (Delivery if call.extra and call.extra.message else Idempotent)(call, method, answer)
-        outcomes = self.facilities.problems.outcomes[method.component]
-        incoming.outcomes = None if method.is_stream else outcomes  # most streams end because their caller leaves
+        incoming.outcomes = outcomes = self._outcomes[method.component]
+        outcomes.total += 1
         try:
             self._serve(incoming, eager)
         except Overloaded as error:
-            outcomes.add(error)
+            outcomes.add_error(error)
             raise
         return incoming
 

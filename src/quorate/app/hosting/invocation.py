@@ -42,6 +42,9 @@ class Invocation(Context):
         "started_at",
     )
 
+    started_at: float
+    """When its code began, in seconds of ``time.monotonic()``."""
+
     def __init__(self, kind: str, name: str, limit: float | None, start_by: float = math.inf) -> None:
         Context.__init__(self, name)  # every call passes here, and super() is slow before Python 3.12
         self.kind = kind
@@ -54,8 +57,7 @@ class Invocation(Context):
         """Set if the app has middleware."""
         self.observers: Sequence[Finish] = ()
         self.outcomes: Outcomes | None = None
-        """Where it counts toward the share of failing calls."""
-        self.started_at: float
+        """Where its failure is counted."""
         self.is_stream = self.is_transaction = self.is_answered = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
@@ -75,8 +77,9 @@ class Invocation(Context):
         if not self.is_answered:
             self.answer(result, error)
             self.is_answered = True
-            if self.outcomes is not None:
-                self.outcomes.add(error)
+            # Most streams end because their caller leaves.
+            if error is not None and self.outcomes is not None and not self.is_stream:
+                self.outcomes.add_error(error)
             for finish in self.observers:
                 finish(error)
 

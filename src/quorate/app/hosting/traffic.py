@@ -29,7 +29,10 @@ ERROR_MAX: Final = 300
 
 @final
 class Outcomes:
-    """Counts the calls of one component and those that fail, including calls that never start."""
+    """Counts the calls of one component and those that fail, including calls that never start.
+
+    A call is added to ``total`` when it arrives, so that one that succeeds costs nothing more.
+    """
 
     __slots__ = ("_error", "_marks", "failed", "total")
 
@@ -39,16 +42,13 @@ class Outcomes:
         self._marks = deque([(time.monotonic(), 0, 0)])
         """Both numbers at earlier times."""
 
-    def add(self, error: QuorateError | None) -> None:
-        """Count a call that has ended. A declared error is an answer, and a wrong argument is the caller's fault."""
-        if error is None or isinstance(error, InvalidArgument) or outcome_of(error) == "declared":
-            self.total += 1
-        elif not isinstance(error, Moved):  # the caller sends it to the next owner
+    def add_error(self, error: QuorateError) -> None:
+        """Count the error of a call as a failure, unless it is an answer, the caller's fault, or a redirection."""
+        if not isinstance(error, (InvalidArgument, Moved)) and outcome_of(error) != "declared":
             self.add_failure(str(error))
 
     def add_failure(self, error: str) -> None:
         """Count a call or an activation that has failed."""
-        self.total += 1
         self.failed += 1
         self._error = error[:ERROR_MAX]
 
@@ -62,7 +62,8 @@ class Outcomes:
         """Return the calls in the window."""
         _, total, failed = self._marks[0]
         error = self._error.partition("\n")[0].encode(errors="backslashreplace").decode()
-        return verdict.Calls(self.total - total, self.failed - failed, error if self.failed > failed else "")
+        total, failed = self.total - total, self.failed - failed
+        return verdict.Calls(max(total, failed), failed, error if failed else "")  # a call may be older than the window
 
 
 class Tally(msgspec.Struct):
