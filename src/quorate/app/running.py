@@ -32,9 +32,11 @@ from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
 from quorate.app.hosting.turns import Facilities
+from quorate.app.hosting.vitals import Vitals
 from quorate.app.hosting.watchdog import Watchdog
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import Scheduler
+from quorate.app.metrics import share_metrics
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -51,7 +53,7 @@ from quorate.app.state.binding import open_store
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
-from quorate.app.transport.addresses import advertised_address, find_hosts, find_own_host, is_any_host
+from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -115,6 +117,7 @@ class Running:
         self._stop_seconds = stop_seconds
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
+        self.vitals: Vitals | None = None
         self.membership: Membership | None = None
         self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
@@ -213,18 +216,15 @@ class Running:
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
-        stack.callback(Maintenance(host, definitions, self.store).close)
+        self.vitals = vitals = Vitals(host, self.store, self.watcher)
+        stack.callback(Maintenance(host, definitions, self.store, vitals).close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
         accept = functools.partial(RemoteDispatcher, host, topics, watchdog)
         server = Server(self.app.name, secret, accept, peers.encryption)
-        loop = asyncio.get_running_loop()
-        listen, advertise = self._listen, self._advertise
-        if listen is None or is_any_host(listen):
-            own_host = await loop.run_in_executor(None, find_own_host, await find_hosts(self._target))
-            listen, advertise = listen or f"{own_host}:0", advertise or own_host
+        listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
         address = await server.start(listen)
         stack.push_async_callback(server.stop)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
@@ -247,7 +247,7 @@ class Running:
             excludes_older=is_external,
             check=binding.check,
         )
-        binding.on_went_back(self._end_session)
+        binding.on_went_back(self.membership.rejoin)
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))
@@ -261,13 +261,9 @@ class Running:
             self.name, definitions.values(), self.watcher, self.store, host.orphans, self.membership.reconsider
         )
         background += [host.courier.watch_stalls(), orphans]
+        background += [vitals.run(self.name), share_metrics(self.app.name)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
-
-    def _end_session(self) -> None:
-        """Stop serving at once. The worker then drops its slots and their cached state, and joins again."""
-        if self.membership is not None and self.membership._session is not None:
-            self.membership._session.limit(0)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None

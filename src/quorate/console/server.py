@@ -26,6 +26,7 @@ from quorate.app.admin.state import Document
 from quorate.console.actions import plan_action
 from quorate.console.apps import Apps
 from quorate.console.cluster import Monitor, Survey
+from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
 from quorate.console.display import FILTERS, link
 from quorate.console.guard import Guard
@@ -58,12 +59,13 @@ async def open_server(
             yield uvicorn.Server(
                 uvicorn.Config(
                     app, lifespan="off", ws="none", log_config=None, access_log=False, proxy_headers=False,
-                    server_header=False, timeout_graceful_shutdown=5,
+                    server_header=False, timeout_graceful_shutdown=5, http=bounded_protocol(), backlog=BACKLOG,
                 )
             )  # fmt: skip
     finally:
         sampling.cancel()
         await asyncio.wait([sampling])
+        await monitor.aclose()
 
 
 @final
@@ -109,7 +111,10 @@ class Console:
         return self._render("error", page, query, code, error=str(error), **content)
 
     async def _cluster(self, request: Request) -> Response:
-        return self._render("cluster", "", Query(request.query_params), **self._monitor.page())
+        is_confirmed = self._monitor.outage is not None or await self._monitor.confirm()
+        return self._render(
+            "cluster", "", Query(request.query_params), is_confirmed=is_confirmed, **self._monitor.page()
+        )
 
     async def _page(self, page: str, request: Request) -> Response:
         query = Query(request.query_params)

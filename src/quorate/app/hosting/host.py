@@ -105,7 +105,11 @@ class Host:
         self._provide = provide
         self._definitions = definitions
         self._methods = {
-            method.path: (method, facilities.capacity.line(name, method.name, "call", uses_thread=method.uses_thread))
+            method.path: (
+                method,
+                facilities.capacity.line(name, method.name, "call", uses_thread=method.uses_thread),
+                facilities.problems.outcomes[name],
+            )
             for name, definition in definitions.items()
             for method in definition.methods.values()
         }
@@ -135,7 +139,7 @@ class Host:
             definition = self._definitions.get(call.method.partition(".")[0])
             known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
             raise Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
-        method, line = served
+        method, line, outcomes = served
         arrived_at = arrived_at or time.monotonic()
         if not call.id:
             incoming: Incoming = Cast(call, method, line, self.cast_not_run, arrived_at)
@@ -149,7 +153,13 @@ class Host:
             incoming = Delivery(call, method, line, answer, arrived_at, self._trials, self.facilities.deadlines)
         if is_late:
             incoming.is_late = True
-        self._serve(incoming, eager)
+        incoming.outcomes = outcomes
+        outcomes.total += 1
+        try:
+            self._serve(incoming, eager)
+        except Overloaded as error:
+            outcomes.add_error(error)
+            raise
         return incoming
 
     def is_crowded(self, call: Call) -> bool:

@@ -58,8 +58,9 @@ class Incoming(Invocation):
             arguments = self._arguments()
         if self.info is not None:
             return self.around(functools.partial(method.start, component, arguments))
-        start = method.start(component, arguments) if method.keywords else method.function(component, *arguments)
-        return start  # type: ignore[no-any-return]
+        if method.keywords:
+            return method.start(component, arguments)  # type: ignore[no-any-return]
+        return method.function(component, *arguments)  # type: ignore[no-any-return]
 
     def _arguments(self) -> tuple[Any, ...]:
         try:

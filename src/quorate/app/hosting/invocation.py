@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, final
 
 from quorate.app.hosting.capacity import Line
+from quorate.app.hosting.traffic import Outcomes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import CallInfo, Finish, Proceed
@@ -30,8 +31,8 @@ class Invocation(Context):
 
     __slots__ = (
         "arrived_at", "busy_seconds", "headers", "info", "is_answered", "is_late", "is_prompt",
-        "is_transaction", "kind", "limit", "line", "observers", "resumed_at", "resumed_seconds", "start_by",
-        "started_at", "timeout",
+        "is_transaction", "kind", "limit", "line", "observers", "outcomes", "resumed_at", "resumed_seconds",
+        "start_by", "started_at", "timeout",
     )  # fmt: skip
 
     line: Line
@@ -59,6 +60,8 @@ class Invocation(Context):
         self.info: CallInfo | None = None
         """Set if the app has middleware."""
         self.observers: Sequence[Finish] = ()
+        self.outcomes: Outcomes | None = None
+        """Where its failure is counted."""
         self.is_transaction = self.is_answered = self.is_late = False
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
@@ -78,6 +81,9 @@ class Invocation(Context):
         if not self.is_answered:
             self.answer(result, error)
             self.is_answered = True
+            # Most streams end because their caller leaves.
+            if error is not None and self.outcomes is not None and not self.is_stream:
+                self.outcomes.add_error(error)
             for finish in self.observers:
                 finish(error)
 

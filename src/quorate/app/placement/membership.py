@@ -274,6 +274,11 @@ class Membership:
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
 
+    def rejoin(self) -> None:
+        """Stop serving at once. The worker then drops its slots and their cached state, and joins again."""
+        if self._session is not None:
+            self._session.limit(0)
+
     def reconsider(self) -> None:
         """Decide again, because something besides the table has changed."""
         self._changed.set()

@@ -65,6 +65,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int = 1
     orders_messages: bool = False
     """Whether the worker understands ``Extra.after``, so that several messages of a pair may be on their way."""
+    version: str = ""
+    """The version of the user's program, from ``App(version=)``."""
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)

@@ -46,7 +46,7 @@ class Pressure(AppWorkload):
             action = self.EFFECTS[self._deadly % len(self.EFFECTS)]
             self._deadly, self._deadly_at = self._deadly + 1, time.monotonic() + self.DEADLY_SECONDS
         if action == "flood":
-            crowded = self._app.definitions["Crowded"].cls.at("crowded", timeout=FLOOD_TIMEOUT)
+            crowded: Any = self._app.definitions["Crowded"].cls.at("crowded", timeout=FLOOD_TIMEOUT)
             await asyncio.gather(
                 *(self.attempt(user, "crowded", "add", None, crowded.add()) for _ in range(FLOOD_CALLS))
             )
