@@ -167,7 +167,9 @@ async def test_call_that_may_be_repeated_waits_for_a_store_that_cannot_be_read(r
             items = self.state.map("items", int)
             return await items.get("bolts", default=7) + len([item async for item in items.items()])
 
-    async def fail_once(*arguments):
+    async def fail_once(address, *arguments):
+        if address.key != b"a":  # the worker's probe
+            return await getattr(rig.store.store, operation)(address, *arguments)
         delattr(rig.store, operation)
         raise error("injected")
 
