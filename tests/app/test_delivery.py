@@ -125,12 +125,65 @@ async def test_messages_for_an_absent_component_cost_no_task_and_are_woken_by_it
     await until(lambda: chores.is_idle)
     assert len(chores._waiting) <= 40
     assert all(chore.kind == "sweep" for chore in chores.agenda._chores._rows), "nothing polls"
-    await until(lambda: rig.count_failures("no progress for over 0.1 s: no worker hosts Absent"), 2)
+    await until(lambda: rig.count_failures("has waited for over 0.1 s: no worker hosts Absent"), 2)
     assert {line["action"] for line in (await rig.status())["failing"]} == {"send to Absent"}
     async with rig.app.run(rig.client, labels=["gpu"], ttl=PATIENCE, store=rig.store):
         await until(lambda: count_waiting(rig), 0)
         assert [await Absent.at(key).numbers() for key in keys] == [[number] for number in range(150)]
-        await until(lambda: rig.count_failures("no progress"), 0)
+        await until(lambda: rig.count_failures("has waited"), 0)
+
+
+@pytest.mark.usefixtures("few_hints")
+@rigged
+async def test_dropped_hints_are_not_passed_forever_by_new_messages(rig):
+    sender, _ = declare(rig)
+    permits, received = asyncio.Semaphore(0), set()
+
+    @rig.app.sharded(slots=1)
+    class Slow(Receiver):
+        @q.call(idempotent=True, timeout=600)
+        async def receive(self, number: int) -> None:
+            await permits.acquire()
+            received.add(number)
+
+    await rig.start()
+    await post_from_many(sender, 80, "Slow", "a")
+    for number in range(1000, 1400):  # as many arrive as are handled, so the queue never drains
+        if received.issuperset(range(80)):
+            break
+        await sender.at(str(number)).post("Slow", "a", [number])
+        permits.release()
+        await until(lambda: len(received), number - 999)
+    assert received.issuperset(range(80))
+
+
+@rigged
+async def test_sweeps_leave_room_for_calls_in_a_store_that_is_behind(rig):
+    @rig.app.sharded(slots=1)
+    class Hits(Counter): ...
+
+    @rig.app.sharded(slots=1)
+    class Other(Counter): ...
+
+    await rig.start(tapped=True)
+    await asyncio.gather(*(Hits.at(str(id), timeout=600, idempotency_key="x").add(1) for id in range(400)))
+    await Other.at("a").add(1)
+    gate, commit, now = Gate(), rig.store.commit, rig.worker.clock.now
+
+    async def hold_sweeps(changes):
+        if changes.address.component == "Hits":
+            await gate.wait()
+        return await commit(changes)
+
+    rig.store.commit, rig.worker.clock.now = hold_sweeps, lambda: now() + 2 * 86_400
+    host = rig.worker.host
+    host._storage.window.size = 256
+    host.courier.agenda.own(host.owned["Hits", 0])
+    await gate.reached(100)
+    assert await Other.at("a").add(1) == 2
+    assert gate.arrivals < 256
+    gate.open()
+    await until(lambda: rig.count_rows("timed/Hits"), 0)
 
 
 @rigged
@@ -320,9 +373,11 @@ async def test_failure_is_counted_whatever_its_class_is_called(rig, cause, monke
     assert await set_aside(rig) == 1
 
 
-@pytest.mark.parametrize("cause", ["absent", "activation", "overloaded", "store"])
+@pytest.mark.parametrize("cause", ["absent", "absent in a group", "activation", "overloaded", "store"])
 @rigged
 async def test_attempt_that_quorate_prevents_is_not_counted(rig, cause, monkeypatch):
+    if "group" in cause and not hasattr(asyncio, "TaskGroup"):
+        pytest.skip("needs Python 3.11")
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1))
     sender, _ = declare(rig)
     attempts = []
@@ -350,6 +405,9 @@ async def test_attempt_that_quorate_prevents_is_not_counted(rig, cause, monkeypa
                 await super().receive(number)
             elif cause == "absent":
                 await Absent.at("a", timeout=0.01).get()
+            elif cause == "absent in a group":
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(Absent.at("a", timeout=0.01).get())
             elif cause == "activation":
                 await Crowded.at("broken").get()
             elif cause == "overloaded":
@@ -405,7 +463,15 @@ async def test_receiver_chooses_attempts_and_pauses():
 
 
 @pytest.mark.parametrize(
-    "options", [{"attempts": 0}, {"attempts": 2.5}, {"attempts": True}, {"pause": -1}, {"pause_max": "1m"}]
+    "options",
+    [
+        {"attempts": 0},
+        {"attempts": 2.5},
+        {"attempts": True},
+        {"pause": -1},
+        {"pause": 0, "attempts": None},
+        {"pause_max": "1m"},
+    ],
 )
 def test_invalid_policy_is_refused(options):
     with pytest.raises(InvalidArgument, match=f"invalid {next(iter(options))}="):

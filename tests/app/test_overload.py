@@ -226,6 +226,10 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
         with pytest.raises(Overloaded, match="all 32 threads"):
             await Slow.at("late", timeout=2).work()
         assert await Quick.at("a").work() == "done"
+        refused = asyncio.ensure_future(Slow.at("late", timeout=2).work())
+        assert await Slow.at("late").get() == 0, "the key does not go on waiting for a thread"
+        with pytest.raises(Overloaded):
+            await refused
     finally:
         release.set()
     await calls
@@ -234,22 +238,26 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
 
 @rigged
 async def test_threads_that_call_their_own_component_do_not_wait_for_each_other(rig):
-    barrier = threading.Barrier(capacity.THREADS, timeout=PATIENCE)
+    barrier = threading.Barrier(capacity.THREADS + 1, timeout=PATIENCE)
 
     @rig.app.sharded(slots=1)
     class Tree(Counter):
         @q.call
         def parent(self) -> int:
             barrier.wait()
-            return q.wait(Tree.at(f"child of {self.key}").child())
+            return q.wait(Tree.at("hub").child())
 
         @q.call
         def child(self) -> int:
             return 1
 
     await rig.start()
-    parents = (Tree.at(str(number), timeout=600).parent() for number in range(capacity.THREADS))
-    assert sum(await asyncio.gather(*parents)) == capacity.THREADS
+    parents = asyncio.gather(*(Tree.at(str(number)).parent() for number in range(capacity.THREADS)))
+    await until(lambda: barrier.n_waiting, capacity.THREADS)
+    outside = asyncio.ensure_future(Tree.at("hub").child())
+    await until(lambda: any(one._line for one in rig.worker.host.activations()))
+    await asyncio.to_thread(barrier.wait)
+    assert sum(await parents) + await outside == capacity.THREADS + 1
 
 
 @rigged
@@ -365,6 +373,32 @@ async def test_calls_overtake_slow_messages_and_messages_keep_their_turn_among_c
     await until(lambda: len(started), 5)
     assert started[:2] == ["first", "message"]
     assert started[-1] == "message"
+
+
+@rigged
+async def test_message_gets_its_share_of_a_key_with_a_deep_queue(rig, monkeypatch):
+    monkeypatch.setattr(turns, "MESSAGE_WAIT_SECONDS", 0)
+    desk, gate, started = declare(rig)
+    await rig.start()
+    first = await occupy(desk, gate)
+    for _ in range(50):
+        await desk.at("a").note("cast")
+    await desk.at("sender").post(1, 0)
+    await until(lambda: bool(activation_of(rig).messages))
+    gate.open()
+    await first
+    await until(lambda: len(started), 52)
+    assert started[1] == "message"
+
+
+@rigged
+async def test_time_that_an_invocation_has_claimed_and_not_used_is_given_back(rig):
+    desk, _, _ = declare(rig)
+    await rig.start()
+    durations = rig.worker.host._methods["Desk.receive"][1].durations
+    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+        durations.add(0.0, 0.0, 1000, time.monotonic())
+    await asyncio.gather(*(desk.at(str(key)).receive("quick") for key in range(20)))
 
 
 def test_estimates_ignore_rare_slow_calls():

@@ -222,7 +222,12 @@ def test_retry_of_a_message_that_was_overtaken_warns_first(impatient, worker, sh
     with monkeypatch.context() as terminal:
         terminal.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda stream: True)
         assert "Retry anyway?" in shell.run("messages bank --retry all", code=1).output
-    warning = shell.run("messages bank --retry all").stderr
+    until(lambda: worker.call(Account.at("ben", timeout=PATIENCE).balance()) == 21)
+    shell.run("state set bank Account ben", "--", "-1")
+    assert "overtaken" in shell.run("messages bank --retry all").stderr
+    until(lambda: [row["state"] for row in shell.json("messages bank")["messages"]] == ["set aside"])
+    shell.run("state set bank Account ben 21")
+    warning = shell.run("messages bank --retry all").stderr  # also after it was set aside again
     assert "Later messages have overtaken credit() from Account anna to Account ben" in warning
     until(lambda: worker.call(Account.at("ben", timeout=PATIENCE).balance()) == 22)
 

@@ -164,7 +164,7 @@ class Inspector:
             return False
         message, pair = _message(row), row.name[:PAIR_BYTES]
         sender = self._address(row)
-        if await self._reader.scan(sender, "message", pair, prefix_end(pair), 1):
+        if message.is_overtaken or await self._reader.scan(sender, "message", pair, prefix_end(pair), 1):
             return True
         if message.component not in self.admin.table.declarations:
             return False
@@ -203,9 +203,12 @@ class Inspector:
         """
         count = 0
         async for rows in self._select(["failed"] if id == "all" and not waiting else MESSAGE_KINDS, scope, id):
+            flags = await asyncio.gather(*map(self._is_overtaken, rows)) if action == "retry" else []
+            overtaken = {row.name for row in itertools.compress(rows, flags)}
             for (sender, _), pair in itertools.groupby(rows, lambda row: (self._address(row), row.name[:PAIR_BYTES])):
                 first, *more = (row.name for row in pair)
-                settled = await self.admin.change(Settle(sender, first, action, tuple(more)))
+                late = tuple(overtaken.intersection([first, *more]))
+                settled = await self.admin.change(Settle(sender, first, action, tuple(more), late))
                 for name in more if isinstance(settled, bool) else ():  # an older worker
                     count += await self.admin.change(Settle(sender, name, action))
                 count += settled

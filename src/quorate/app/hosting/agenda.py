@@ -43,7 +43,7 @@ _log = logging.getLogger("quorate.app")
 class Handler(Protocol):
     """What the agenda needs of :class:`Courier`."""
 
-    def take(self, chore: Chore) -> None: ...
+    def take(self, chore: Chore, *, is_new: bool = True) -> None: ...
     async def wait_for_room(self, chore: Chore) -> None: ...
     def refill(self) -> None: ...
 
@@ -192,7 +192,7 @@ class Agenda:
             elif entry.due > now:
                 self.add(chore, entry.due)
             else:
-                self._handler.take(chore)
+                self._handler.take(chore, is_new=False)
                 await self._handler.wait_for_room(chore)
             previous, count = chore, count + 1
             if count % BATCH_CHORES == 0:

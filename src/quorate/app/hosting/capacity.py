@@ -101,9 +101,15 @@ class Line:
             return f"the store has not answered {self.store.requests} requests of its worker yet; try again later"
         return "its worker does not keep up; try again later, or start more workers"
 
-    def claim_loop(self, now: float) -> None:
+    def claim_loop(self, now: float, seconds: float) -> None:
         """Reserve the time that an invocation will need in the loop after its first wait."""
-        self._free_at, self.is_limited = max(self._free_at, now) + self.durations.resumed, True
+        self._free_at, self.is_limited = max(self._free_at, now) + seconds, True
+
+    def return_loop(self, seconds: float) -> None:
+        """Give back reserved time that an invocation has not needed."""
+        self._free_at -= seconds
+        if self.keys:
+            self.capacity.wake()
 
     def expected_wait(self, ahead: int) -> float:
         """Return the seconds until the turn of an invocation that has ``ahead`` others of its key before it."""

@@ -37,7 +37,8 @@ from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.sweeps import sweep
-from quorate.errors import CallFailed, QuorateError, Rejected
+from quorate.app.state.window import Window
+from quorate.errors import CallFailed, Overloaded, QuorateError, Rejected
 
 __all__ = ["Courier"]
 
@@ -85,6 +86,7 @@ class Courier:
         self,
         facilities: Facilities,
         watcher: TableWatcher,
+        store: Window,
         outbox: Outbox,
         remind: Callable[[Chore], Awaitable[Verdict]],
     ) -> None:
@@ -93,6 +95,7 @@ class Courier:
         self._loop = facilities.tasks.loop
         self._clock = facilities.runtime.clock
         self._table = watcher.table
+        self._store = store
         self._outbox = outbox
         self._remind = remind
         self._backlogs: dict[tuple[Task, str], Backlog] = {}
@@ -143,7 +146,9 @@ class Courier:
                 self.take(chore, receiver_of(entry) if entry.kind == "message" else None)
             previous = chore
 
-    def take(self, chore: Chore, receiver: Address | None = None, *, has_failed: bool = False) -> None:
+    def take(
+        self, chore: Chore, receiver: Address | None = None, *, has_failed: bool = False, is_new: bool = True
+    ) -> None:
         """Run a chore in its turn. ``receiver`` is that of a message, if it is known."""
         if chore.owned.closing:
             self._forget(chore)
@@ -153,21 +158,23 @@ class Courier:
             has_failed = has_failed or chore in self.agenda.failures
             component = chore.owned.slot_id[0]
             if chore.kind == "reminder":
-                self._enqueue("reminder retry" if has_failed else "reminder", component, chore.key, chore)
+                self._enqueue("reminder retry" if has_failed else "reminder", component, chore.key, chore, is_new)
             elif chore.kind != "message":
-                self._enqueue("sweep", component, chore.key, chore)
+                self._enqueue("sweep", component, chore.key, chore, is_new)
             elif receiver is None:
                 self._enqueue("route", component, None, chore)
             else:
                 receiver = self._outbox.locate(receiver)
-                self._enqueue("message retry" if has_failed else "message", receiver.component, receiver, chore)
+                self._enqueue("message retry" if has_failed else "message", receiver.component, receiver, chore, is_new)
 
-    def _enqueue(self, task: Task, component: str, receiver: Hashable, chore: Chore) -> Queue | None:
+    def _enqueue(
+        self, task: Task, component: str, receiver: Hashable, chore: Chore, is_new: bool = False
+    ) -> Queue | None:
         backlog = self._backlogs.get((task, component))
         if backlog is None:
             backlog = self._backlogs[task, component] = Backlog(*BUDGETS[task], self._forget)
         is_urgent = chore in self._urgent
-        queue = backlog.add(receiver, chore, time.monotonic(), must_fit=is_urgent or task == "route")
+        queue = backlog.add(receiver, chore, time.monotonic(), is_new=is_new, must_fit=is_urgent or task == "route")
         if queue is not None:
             self._waiting[chore] = queue
             if is_urgent and not isinstance(receiver, Absent):
@@ -207,7 +214,9 @@ class Courier:
         self._is_advance_due = False
         for (task, _), backlog in self._backlogs.items():
             for _ in range(PASS_CHORES):
-                if not backlog.can_start:
+                # Calls keep half of the store. Each backlog may run a few chores nevertheless, whose ends wake it.
+                is_store_busy = 2 * self._store.requests >= self._store.size
+                if not backlog.can_start or (is_store_busy and 8 * backlog.running >= self._store.size):
                     break
                 queue, chore = backlog.start()
                 del self._waiting[chore]
@@ -290,7 +299,7 @@ class Courier:
                 self.take(chore, receiver)
         elif isinstance(verdict, Routed):
             self._facilities.problems.remove(chore.owned, chore.key, self._action(chore))
-            self.take(chore, verdict.receiver, has_failed=verdict.has_failed)
+            self.take(chore, verdict.receiver, has_failed=verdict.has_failed, is_new=False)
         elif isinstance(verdict, Absent):
             if chore not in self._held and (parked := self._enqueue("route", verdict.slot_id[0], verdict, chore)):
                 self._block(parked, verdict.slot_id, verdict.reason)
@@ -343,7 +352,7 @@ class Courier:
             f"{error.type}: {error.text}" if isinstance(error, CallFailed) else f"{type(error).__name__}: {error}"
         )
         self._block(queue, slot_id, obstacle)
-        failures = queue.failures - (0 if isinstance(error, CallFailed) else QUICK_RETRIES)
+        failures = queue.failures - (0 if isinstance(error, (CallFailed, Overloaded)) else QUICK_RETRIES)
         unblock = functools.partial(self._unblock, queue)
         if failures <= 0:  # in real time, like the retries of a call
             self._quick_pauses.add(queue)
@@ -392,7 +401,7 @@ class Courier:
                     reason = (
                         queue.obstacle or f"the receiver does not keep up, and {backlog.size:,} wait in this worker"
                     )
-                    problems.add(*stall, f"no progress for over {STALL_SECONDS:g} s: {reason}", failures=1)
+                    problems.add(*stall, f"has waited for over {STALL_SECONDS:g} s: {reason}", failures=1)
                     stalls.add(stall)
             for stall in self._stalls - stalls:
                 problems.remove(*stall)

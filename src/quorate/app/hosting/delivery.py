@@ -52,8 +52,9 @@ class Delivery(Idempotent):
         self._trials = trials
         self._deadlines = deadlines
         self._last = Receipt(0)
+        self._is_alone = False
         self._turn_holders = 0
-        """A suspect has the worker to itself until its code has ended and it is answered."""
+        """A suspect has the worker to itself until it is answered, and its code has ended or was interrupted."""
 
     async def run(self, component: Component[Any], state: StateView) -> Any:
         """See :class:`Invocation`."""
@@ -62,7 +63,7 @@ class Delivery(Idempotent):
         except GeneratorExit:
             raise
         except BaseException:
-            if self._turn_holders and self._trials.is_alive():  # the worker has survived the attempt
+            if self._is_alone and self._trials.is_alive():  # the worker has survived the attempt
                 with contextlib.suppress(QuorateError):
                     await self._mark(state.key, state.key.slot.epoch, 0)
             raise
@@ -81,6 +82,8 @@ class Delivery(Idempotent):
             error = CallFailed(str(error), type="TooLarge", text=str(error))
         elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
             error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        if self.task is not None:  # code that ignores its interruption must not hold up other suspects
+            self._release_turn()
         self._release_turn()
         super().answer(result, error)
 
@@ -110,7 +113,7 @@ class Delivery(Idempotent):
             raise worker_lost(f"{key.shown}: {self.name}()")
         if step == "run alone":
             await self._trials.enter()
-            self._turn_holders = 1 if self.is_answered else 2
+            self._is_alone, self._turn_holders = True, 1 if self.is_answered else 2
         await self._mark(key, epoch, self._sequence if step == "run alone" else 0)
         self._set_deadline(self.limit)
 

@@ -98,7 +98,7 @@ class Host:
         self.orphans: Final[dict[SlotId, bool]] = {}
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
         self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
-        self.courier: Final = Courier(facilities, watcher, self.outbox, self._remind)
+        self.courier: Final = Courier(facilities, watcher, storage.window, self.outbox, self._remind)
         self._trials = Trials(lambda: self.is_alive())
         self._storage = storage
         self._caller = caller

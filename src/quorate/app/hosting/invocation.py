@@ -30,7 +30,7 @@ class Invocation(Context):
     """A call, read, cast, stream, message, reminder, timer or hook. Its activation decides when it runs."""
 
     __slots__ = (
-        "arrived_at", "busy_seconds", "headers", "info", "is_answered", "is_late", "is_prompt",
+        "arrived_at", "busy_seconds", "claimed_seconds", "headers", "info", "is_answered", "is_late", "is_prompt",
         "is_transaction", "kind", "limit", "line", "observers", "outcomes", "resumed_at", "resumed_seconds",
         "start_by", "started_at", "timeout",
     )  # fmt: skip
@@ -52,8 +52,8 @@ class Invocation(Context):
         """It is dropped if its turn has not come by then."""
         self.timeout = 0.0
         """How long its caller waits in all; 0 if it is never refused because of an estimate."""
-        self.resumed_at = self.resumed_seconds = 0.0
-        """When its task last resumed it, and how long it has run in such steps."""
+        self.resumed_at = self.resumed_seconds = self.claimed_seconds = 0.0
+        """When its task last resumed it, how long it has run in such steps, and how long it was expected to."""
         self.limit = limit
         """For how many seconds it may run. Without a limit of its own it is interrupted at ``start_by``."""
         self.headers: dict[str, str] | None = None

@@ -144,7 +144,10 @@ class Maintenance:
                     if entry.kind == "failed":
                         changes.add(Entry("failed", entry.name, None))
                         if request.action == "retry":  # under a new number: the receiver has skipped the old one
-                            changes.messages.append(msgspec.structs.replace(message, failures=0, error=""))
+                            is_overtaken = entry.name in request.overtaken
+                            changes.messages.append(
+                                msgspec.structs.replace(message, failures=0, error="", is_overtaken=is_overtaken)
+                            )
                     elif request.action == "drop":
                         changes.remove_message(entry.name)
                 if changes:  # a waiting message is tried anyway when its pair is released

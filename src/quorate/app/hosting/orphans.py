@@ -49,7 +49,7 @@ async def watch_orphans(
             wanted = {
                 (daemon.name, place)
                 for daemon in daemons
-                if [worker.name for worker in table.candidates(daemon.name)[:1]] == [name]
+                if _adopter(table, daemon) == name
                 for place in await _places_with_messages(store, daemon.name)
                 if not _is_present(table, daemon, place)
             }
@@ -63,6 +63,11 @@ async def watch_orphans(
         with contextlib.suppress(asyncio.TimeoutError):
             await wait_for(changed.wait(), BUSY_SECONDS if is_busy else IDLE_SECONDS)
         await asyncio.sleep(PAUSE_SECONDS)
+
+
+def _adopter(table: Table, daemon: Definition) -> str:
+    """Return the first worker of a version that adopts slots, which is also the first that orders messages."""
+    return next((worker.name for worker in table.candidates(daemon.name) if worker.orders_messages), "")
 
 
 def _is_present(table: Table, daemon: Definition, place: str) -> bool:

@@ -244,5 +244,5 @@ def _policy(method: Method) -> Retry:
 def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:
     """Return a stored message with one more failure. The text of the error is left out if it does not fit."""
     message = msgspec.structs.replace(message, failures=message.failures + 1, error=str(error)[:ERROR_MAX])
-    data = msgspec.msgpack.encode(message)
-    return data if len(data) <= bytes_max else msgspec.msgpack.encode(msgspec.structs.replace(message, error=""))
+    data = message.encode()
+    return data if len(data) <= bytes_max else msgspec.structs.replace(message, error="").encode()

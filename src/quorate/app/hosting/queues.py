@@ -54,7 +54,7 @@ class Backlog:
         self._starting_max = starting_max
         self._window = window
         self._forget = forget
-        self._running = self._blocked = 0
+        self.running = self._blocked = 0
         self._ready: OrderedDict[Queue, None] = OrderedDict()
         self._hungry: dict[Queue, None] = {}
         """The queues that have dropped chores, and have none left."""
@@ -68,21 +68,28 @@ class Backlog:
     @property
     def can_start(self) -> bool:
         """Whether :meth:`start` has a chore to return."""
-        return bool(self._ready) and self.starting < self._starting_max and self._running < RUNNING_MAX
+        return bool(self._ready) and self.starting < self._starting_max and self.running < RUNNING_MAX
 
     @property
     def can_block(self) -> bool:
         """Whether another queue may be blocked. Those that move always keep a half of the room."""
         return self._blocked < HINTS_MAX // 4
 
-    def add(self, receiver: Hashable, chore: Chore, now: float, *, must_fit: bool = False) -> Queue | None:
-        """Add a chore, and return its queue. Returns None if the chore was dropped."""
+    def add(self, receiver: Hashable, chore: Chore, now: float, *, is_new: bool, must_fit: bool) -> Queue | None:
+        """Add a chore, and return its queue. Returns None if the chore was dropped.
+
+        A chore that ``is_new`` does not pass those that were dropped before it, or they might never get room.
+        """
         queue = self.queues.get(receiver)
         if queue is None:
-            if len(self.queues) >= HINTS_MAX // 2 and not must_fit:
-                self._dropped[chore.source] = None
-                self._forget(chore)
-                return None
+            is_full = len(self.queues) >= HINTS_MAX // 2 or (is_new and bool(self._dropped and self._ready))
+        else:
+            is_full = is_new and bool(queue.dropped)
+        if is_full and not must_fit:
+            (self._dropped if queue is None else queue.dropped)[chore.source] = None
+            self._forget(chore)
+            return None
+        if queue is None:
             queue = self.queues[receiver] = Queue(self, receiver, self._window)
         if self.size >= HINTS_MAX:
             self._trim()
@@ -110,7 +117,7 @@ class Backlog:
         """Return the next chore, and count it as starting and running."""
         queue, _ = self._ready.popitem(last=False)
         queue.running += 1
-        self._running += 1
+        self.running += 1
         self.starting += 1
         chore = next(iter(queue.waiting))
         self.remove(queue, chore)
@@ -119,7 +126,7 @@ class Backlog:
     def finish(self, queue: Queue) -> None:
         """Count the end of a chore."""
         queue.running -= 1
-        self._running -= 1
+        self.running -= 1
         self.update(queue)
 
     def set_obstacle(self, queue: Queue, obstacle: str) -> None:

@@ -95,6 +95,8 @@ class Settle(msgspec.Struct, tag=True):
     name: bytes
     action: Literal["retry", "drop"]
     more: tuple[bytes, ...] = ()
+    overtaken: tuple[bytes, ...] = ()
+    """The names of those among them that a retry runs out of order."""
 
 
 Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | Settle

@@ -53,6 +53,8 @@ LONG_QUEUE: Final = 8
 MESSAGE_SHARE: Final = 0.25
 MESSAGE_CREDIT_SECONDS: Final = 0.1
 """While calls wait, messages get this part of the time that the calls take, and may save up this much."""
+MESSAGE_WAIT_SECONDS: Final = 1.0
+"""After this wait, a message that is owed its share overtakes earlier calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +73,7 @@ class Turns:
 
     __slots__ = (
         "_chain", "_extensions", "_flood", "_idle", "_line", "_longest", "_message_debt", "_queued_seconds",
-        "_review_at", "_running", "_streams", "_timer", "_uncommitted", "component", "facilities", "is_open",
+        "_review_at", "_running", "_streams", "_thread_waiter", "_timer", "_uncommitted", "component", "facilities", "is_open",
         "messages", "state", "used_at", "waiting",
     )  # fmt: skip
 
@@ -88,6 +90,8 @@ class Turns:
         self._message_debt = 0.0
         self._line: Line | None = None
         """The line in which this key waits for the worker."""
+        self._thread_waiter: Invocation | None = None
+        """The last invocation for which a thread of this component may be waiting."""
         self._queued_seconds = 0.0
         """How long the waiting invocations are expected to keep the key busy."""
         self._longest = 0.0
@@ -120,7 +124,8 @@ class Turns:
         """Whether many invocations wait only because the slice of the event loop is used up."""
         if 2 * len(self.waiting) < QUEUE_MAX or not (queue := self._next_queue()):
             return False
-        return not queue[0].line.is_limited or queue[0].line.has_room()
+        line = self._line or queue[0].line
+        return not line.is_limited or line.has_room()
 
     def running(self) -> list[Invocation]:
         """Return the calls, reads, reminders and timers that are running."""
@@ -154,13 +159,24 @@ class Turns:
         if invocation.kind == "message":
             queue = self.messages = self.messages or []
         queue.append(invocation)
-        if invocation.chain and MAYBE + self._chain[0] in invocation.chain:
-            seconds = (invocation.start_by - time.monotonic()) / 2
-            self.facilities.tasks.loop.call_later(seconds, self._refuse_cycle, invocation, list(self._running))
+        if invocation.chain:
+            self._note_chain(invocation)
         if self._line is not None:
             self._line.join(self, len(self.waiting))
         elif len(queue) == 1:
             self.wake()
+
+    def _note_chain(self, invocation: Invocation) -> None:
+        """Prevent two ways in which a nested call could wait for its own caller."""
+        if MAYBE + self._chain[0] in invocation.chain:
+            seconds = (invocation.start_by - time.monotonic()) / 2
+            self.facilities.tasks.loop.call_later(seconds, self._refuse_cycle, invocation, list(self._running))
+        name = self.state.definition.name
+        if any(link.removeprefix(MAYBE).partition(" ")[0] == name for link in invocation.chain):
+            self._thread_waiter = invocation  # its callers may hold all threads, so this key does not wait for one
+            if self._line is not None and self._line.threads is not None:
+                self._leave_line()
+                self.wake()
 
     def receive_own(self, work: Invocation) -> None:
         """Run a reminder, a timer or the step of a job in its turn. A key has few of them, so none is refused."""
@@ -264,17 +280,17 @@ class Turns:
             self.messages = [message for message in self.messages if self._is_wanted(message, now)]
             at = min([at, *(message.start_by for message in self.messages)])
         self._review_by(at)
-        if self._line is None:
-            self.wake()
-        elif self.has_waiting:
+        if self._line is not None and (queue := self._next_queue()) and queue[0].line is self._line:
             self._line.join(self, len(kept))
-        else:
+        else:  # the call for which it has waited may be gone
             self._leave_line()
+            self.wake()
 
     def _refuse_cycle(self, invocation: Invocation, blockers: list[Invocation]) -> None:
         """A task of a call has called the same key, and that call is still running: it seems to wait for the task."""
         if invocation in self.waiting and any(blocker in self._running for blocker in blockers):
             self.waiting.remove(invocation)
+            self._leave_line()
             chain = " → ".join(link.removeprefix(MAYBE) for link in invocation.chain + self._chain)
             invocation.fail(
                 CallCycle(f"{invocation.name}() would wait for itself: {chain}. Pass the value on, or make it a @cast")
@@ -312,7 +328,7 @@ class Turns:
             invocation = queue[0]
             line = invocation.line
             must_wait = line.keys or line.capacity.is_full or (line.is_limited and not line.has_room())
-            if must_wait and not self._is_called_by_thread(invocation):
+            if must_wait and not self._is_awaited_by_thread(line):
                 self._join_line(invocation)
             elif self._pop(queue):
                 self._start(invocation)
@@ -327,13 +343,15 @@ class Turns:
             line.count_turn(time.monotonic())
             self._start(invocation)
         if queue := self._next_queue():
-            self._join_line(queue[0])
+            if self._is_awaited_by_thread(queue[0].line):
+                self.wake()
+            else:
+                self._join_line(queue[0])
 
-    def _is_called_by_thread(self, invocation: Invocation) -> bool:
-        """Return whether an invocation needs a thread of a component whose threads may all be waiting for it."""
-        name = self.state.definition.name
-        links = (link.removeprefix(MAYBE).partition(" ")[0] for link in invocation.chain)
-        return invocation.line.threads is not None and name in links
+    def _is_awaited_by_thread(self, line: Line) -> bool:
+        if self._thread_waiter is not None and self._thread_waiter.is_answered:
+            self._thread_waiter = None
+        return self._thread_waiter is not None and line.threads is not None
 
     def _join_line(self, invocation: Invocation) -> None:
         self._line = invocation.line
@@ -351,10 +369,11 @@ class Turns:
     def _next_queue(self) -> list[Invocation] | None:
         """Return the queue whose first invocation is next, if the key is ready for it."""
         queue = self.waiting
-        if self.messages and (
-            not queue or (self._message_debt <= 0 and self.messages[0].arrived_at <= queue[0].arrived_at)
-        ):
-            queue = self.messages
+        if self.messages:
+            arrived_at = self.messages[0].arrived_at
+            is_next = not queue or arrived_at <= max(queue[0].arrived_at, self.used_at - MESSAGE_WAIT_SECONDS)
+            if is_next and (not queue or self._message_debt <= 0):
+                queue = self.messages
         if not (queue and self.is_open):
             return None
         return queue if not (self._running or self._uncommitted) or self._may_start(queue[0]) else None
@@ -399,7 +418,8 @@ class Turns:
         if task is not None and invocation.deadline is not None:
             self.facilities.deadlines.add(invocation.deadline, self._time_out, invocation)
             if line.durations.resumed > RESUMED_SECONDS_MIN:
-                line.claim_loop(started_at)
+                invocation.claimed_seconds = min(line.durations.resumed, self._longest or math.inf)
+                line.claim_loop(started_at, invocation.claimed_seconds)
 
     async def run_now(self, hook: Invocation) -> None:
         """Run a hook with a limit in the current task, while the key is not open."""
@@ -522,6 +542,8 @@ class Turns:
                 self.facilities.capacity.wake()
         if invocation.task is not None:  # otherwise it ended in its first step, and nothing has waited for it
             invocation.resumed_seconds += now - invocation.resumed_at
+            if invocation.claimed_seconds > invocation.resumed_seconds:
+                invocation.line.return_loop(invocation.claimed_seconds - invocation.resumed_seconds)
             invocation.task = None
             self.facilities.deadlines.remove(invocation)
             self.wake()

@@ -11,7 +11,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from typing import Any, Final, final, get_type_hints
+from typing import Any, Final, cast, final, get_type_hints
 
 import msgspec
 
@@ -52,6 +52,10 @@ def is_prevention(error: BaseException) -> bool:
 
     That depends on where the error began: a program may raise Quorate's errors too, or have classes of the same names.
     """
+    if isinstance(error, CallFailed):  # of a nested call
+        return error._is_prevented or not error._has_run
+    if any(cls.__name__ == "BaseExceptionGroup" for cls in type(error).__mro__):  # Python 3.10 has only a backport
+        return all(map(is_prevention, cast(Any, error).exceptions))
     if not (_is_outage(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
     if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code
@@ -99,7 +103,7 @@ class Exceptions:
         failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
         if isinstance(error, CallFailed):  # of a nested call; the next caller may know the class that this one does not
             failure.__cause__, failure._declared = error.original, error._declared
-            failure._is_outage, failure._is_prevented = error._is_outage, error._is_prevented or not error._has_run
+            failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
         else:
             failure._declared = self._encode(error)
             failure._is_outage, failure._is_prevented = _is_outage(error), is_prevention(error)

@@ -76,9 +76,7 @@ class Changes:
             last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
             for sequence, message in enumerate(self.messages, last + 1):
                 # It is due at once, also by the clock of the next owner.
-                self.add(
-                    Entry("message", message_name(address, message, sequence), msgspec.msgpack.encode(message), 0.0)
-                )
+                self.add(Entry("message", message_name(address, message, sequence), message.encode(), 0.0))
             fields["sent"] = last + len(self.messages)
             fields["unsent"] = head.unsent + len(self.messages) - self.delivered
         if not fields:

@@ -32,6 +32,12 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
     headers: dict[str, str] | None = None
     failures: int = 0
     error: str = ""
+    is_overtaken: bool = False
+    """Whether an operator has retried it although later messages had been handled."""
+
+    def encode(self) -> bytes:
+        """Return the stored form. The last field is left out if it is not set."""
+        return msgspec.msgpack.encode(self if self.is_overtaken else msgspec.structs.astuple(self)[:-1])
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
