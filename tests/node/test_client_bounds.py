@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
+import quorate
 from node.client_wire import DONE, KIND_ASK, OVERLOADED, WireClient, ask_frame, client_hello, frame
 from node.clusters import Cluster, until
 from quorate.engine import messages
@@ -148,3 +150,19 @@ def test_large_writes_of_one_client_do_not_delay_other_clients() -> None:
                 return count(leader, "yielded") > 0
 
             until(has_yielded, 60)
+
+
+def test_watch_that_looks_like_a_large_transaction_holds_up_no_write():
+    """The second byte of a watch request belongs to its revision, and that of a command is its operation."""
+    with quorate.Node("alone", listen="127.0.0.1:0", durability="memory") as node:
+        node.wait_ready(60)
+        with quorate.connect(f"quorate://{node.address}", timeout=60) as client:
+            while (revision := client.put("other", b"")) < 0x0604:
+                pass
+            with client.watch("config/some/quiet/key", revision=revision) as watch, ThreadPoolExecutor() as threads:
+                event = threads.submit(next, iter(watch))
+                for _ in range(50):
+                    client.put("other", b"")
+                client.put("config/some/quiet/key", b"new")
+                assert event.result(60).value == b"new"
+            assert node.status()["clients"]["stalled"] == 0

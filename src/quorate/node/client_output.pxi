@@ -72,7 +72,7 @@ cdef void client_request_answered(Request *request) noexcept nogil:
     """Put an answer into the output of the connection, if it is still open."""
     cdef Client *client = <Client *>request.owner
     client.unanswered -= 1
-    count_large(client, request.command, -1)
+    count_large(client, request, -1)
     if not client.closed:
         queue_answer(client, request)
     request_release(request)

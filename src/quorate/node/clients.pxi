@@ -470,7 +470,7 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
     request.abandoned = &client.unwanted
     client.references += 1
     client.unanswered += 1
-    count_large(client, body, 1)
+    count_large(client, request, 1)
     client.requests += 1
     clients.counters[CLIENT_REQUESTS] += 1
     client.has_asked = True

@@ -17,9 +17,12 @@ cdef enum:
 cdef uint64_t CLIENT_REST_MAX_US = 100000  # so that a client pays for its own writes, not for a cluster that stood still
 
 
-cdef inline void count_large(Client *client, const buffer *body, int change) noexcept nogil:
-    """A request with this body was received (1) or answered (-1)."""
-    cdef uint32_t parts = command_parts(<const uint8_t *>body.bytes, body.length)
+cdef inline void count_large(Client *client, const Request *request, int change) noexcept nogil:
+    """A request was received (1) or answered (-1)."""
+    cdef const buffer *body = request.command
+    cdef uint32_t parts = 0
+    if request.kind == REQUEST_PROPOSE:  # the body of a watch or a read may look like a transaction
+        parts = command_parts(<const uint8_t *>body.bytes, body.length)
     if body.length > LARGE_COMMAND or parts > LARGE_TRANSACTION:
         client.large_bytes += change * (<int64_t>body.length + <int64_t>parts * PART_BYTES)
 

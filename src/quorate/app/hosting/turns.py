@@ -73,8 +73,8 @@ class Turns:
 
     __slots__ = (
         "_chain", "_extensions", "_flood", "_idle", "_line", "_longest", "_message_debt", "_queued_seconds",
-        "_review_at", "_running", "_streams", "_thread_waiter", "_timer", "_uncommitted", "component", "facilities", "is_open",
-        "messages", "state", "used_at", "waiting",
+        "_review_at", "_running", "_streams", "_thread_waiter", "_timer", "_uncommitted", "component", "facilities",
+        "is_open", "messages", "state", "used_at", "waiting",
     )  # fmt: skip
 
     def __init__(self, facilities: Facilities, component: Component[Any], state: StateView) -> None:
