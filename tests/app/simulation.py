@@ -25,10 +25,10 @@ from app.referee import Referee, value_of
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.problems import Problems
 from quorate.app.hosting.tasks import Tasks
-from quorate.app.hosting.turns import Facilities
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.model.slots import Slot

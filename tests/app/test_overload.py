@@ -15,7 +15,7 @@ import quorate.app as q
 from app.rig import PATIENCE, Counter, Gate, rigged, until
 from quorate import Overloaded, RequestTimeout
 from quorate.app.calling import caller
-from quorate.app.hosting import activation, admission, capacity, dispatcher, host, turns, watchdog
+from quorate.app.hosting import activation, admission, capacity, dispatcher, host, key_queue, turns, watchdog
 from quorate.app.hosting.admission import Durations, Flood
 from quorate.app.model import exceptions
 from quorate.app.state import window
@@ -27,8 +27,8 @@ from quorate.app.transport.wire import Call
 @pytest.fixture(autouse=True)
 def _wide_margin(monkeypatch):
     """Refuse so early that the answer reaches its caller on a slow machine too."""
-    monkeypatch.setattr(turns, "MARGIN_SECONDS", PATIENCE)
-    monkeypatch.setattr(turns, "MARGIN_SHARE", 0.8)
+    monkeypatch.setattr(key_queue, "MARGIN_SECONDS", PATIENCE)
+    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.8)
 
 
 def declare(rig, **options):
@@ -377,7 +377,7 @@ async def test_calls_overtake_slow_messages_and_messages_keep_their_turn_among_c
 
 @rigged
 async def test_message_gets_its_share_of_a_key_with_a_deep_queue(rig, monkeypatch):
-    monkeypatch.setattr(turns, "MESSAGE_WAIT_SECONDS", 0)
+    monkeypatch.setattr(key_queue, "MESSAGE_WAIT_SECONDS", 0)
     desk, gate, started = declare(rig)
     await rig.start()
     first = await occupy(desk, gate)
@@ -418,7 +418,7 @@ def test_burst_that_is_too_large_is_not_a_flood():
 
 @rigged
 async def test_calls_wait_only_briefly_during_a_flood(rig, monkeypatch):
-    monkeypatch.setattr(turns, "MARGIN_SHARE", 0.0)
+    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.0)
     desk, gate, _ = declare(rig)
     await rig.start()
     first = await occupy(desk, gate)

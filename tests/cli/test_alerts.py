@@ -21,7 +21,7 @@ from node.clusters import Cluster
 from node.test_unknown_peers import hello
 from postgres.conftest import cluster
 from quorate import CallFailed, Indeterminate, Overloaded, RequestTimeout
-from quorate.app.hosting import turns, verdict, vitals
+from quorate.app.hosting import key_queue, verdict, vitals
 from quorate.node.metrics import metrics_text
 from quorate.store import commands
 
@@ -145,7 +145,7 @@ async def test_failing_calls_raise_an_alert(part, calls, patient):
 @needs_promtool
 @in_event_loop
 async def test_overloaded_key_raises_an_alert(patient, monkeypatch):
-    monkeypatch.setattr(turns, "CALLS_MAX", 100)
+    monkeypatch.setattr(key_queue, "CALLS_MAX", 100)
     async with situation(patient, "QuorateKeyOverloaded") as (_, after):
         patient.broken.add("surgeon")
         calls = [asyncio.ensure_future(patient.ward("a").operate()) for _ in range(110)]

@@ -24,6 +24,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.checkup import watch_declarations, watch_health
 from quorate.app.hosting.capacity import THREADS
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
@@ -31,7 +32,6 @@ from quorate.app.hosting.orphans import watch_orphans
 from quorate.app.hosting.problems import PROBLEMS, Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.hosting.topics import Topics
-from quorate.app.hosting.turns import Facilities
 from quorate.app.hosting.vitals import Vitals
 from quorate.app.hosting.watchdog import Watchdog
 from quorate.app.jobs.job import Job

@@ -10,10 +10,11 @@ from datetime import datetime
 from typing import Any, Final, final
 
 from quorate.app.hosting import outbox, reminders
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.invocation import Work
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.timers import Timer
-from quorate.app.hosting.turns import Facilities, Turns
+from quorate.app.hosting.turns import Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.state.view import StateView

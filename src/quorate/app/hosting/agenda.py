@@ -12,9 +12,9 @@ import math
 from typing import Final, Literal, Protocol, TypeAlias, final, get_args
 
 from quorate.app.hosting.chores import Chore, Group
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.timetable import Timetable
-from quorate.app.hosting.turns import Facilities
 from quorate.app.model.clock import Alarm
 from quorate.app.model.retry import backoff
 

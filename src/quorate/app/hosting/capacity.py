@@ -38,7 +38,7 @@ PACE_PERIODS: Final = 3
 
 
 class Key(Protocol):
-    """What a line needs of :class:`Turns`."""
+    """What a line needs of :class:`KeyQueue`."""
 
     def take_turn(self, line: Line) -> None: ...
 

@@ -28,10 +28,10 @@ from typing import Final, Literal, TypeAlias, final
 
 from quorate.app.hosting.agenda import Agenda
 from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.outbox import Outbox, receiver_of
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.queues import Backlog, Queue
-from quorate.app.hosting.turns import Facilities
 from quorate.app.model.slots import Claim, SlotId
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher

@@ -27,6 +27,7 @@ from quorate.app.hosting.admission import FLOOD_SHARE
 from quorate.app.hosting.chores import Chore, Done, Verdict
 from quorate.app.hosting.courier import Courier
 from quorate.app.hosting.delivery import Delivery
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.incoming import Cast, Idempotent, Incoming, Stream, Transaction
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.hosting.outbox import Outbox
@@ -34,7 +35,6 @@ from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.standalone import run_standalone
 from quorate.app.hosting.trials import Trials
-from quorate.app.hosting.turns import Facilities
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.slots import Claim, SlotId

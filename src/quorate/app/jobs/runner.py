@@ -15,9 +15,9 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.standalone import run_standalone
-from quorate.app.hosting.turns import Facilities
 from quorate.app.jobs.job import Job, Run
 from quorate.app.jobs.record import Active, Record, advance, settle
 from quorate.app.model.extensions import CallInfo

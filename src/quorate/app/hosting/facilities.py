@@ -1,0 +1,24 @@
+"""What a worker needs to run user code."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from quorate.app.hosting.capacity import Capacity
+from quorate.app.hosting.problems import Problems
+from quorate.app.hosting.tasks import Tasks
+from quorate.app.model.context import Runtime
+from quorate.app.transport.deadlines import Deadlines
+
+__all__ = ["Facilities"]
+
+
+@dataclass(frozen=True, slots=True)
+class Facilities:
+    """The parts of a worker that all its keys share."""
+
+    runtime: Runtime
+    tasks: Tasks
+    deadlines: Deadlines
+    problems: Problems
+    capacity: Capacity = field(default_factory=Capacity)
