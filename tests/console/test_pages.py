@@ -108,8 +108,13 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
         for expected in (f"{MARKUP} w1 · slot", "notes/2026", "rent 4711", "ben is frozen", "set aside", due):
             assert expected in page
         shell.run("state set bank Account ben 0")
+        assert "overtaken" not in http.get("/component").text
+        worker.call(Account.at(MARKUP).pay("ben", 10))
+        until(lambda: "Later messages have overtaken it" in words(http.get("/component")))
+        [retry] = re.findall(r'href="(/action[^"]*)">Retry', http.get("/component").text)
+        assert "runs out of order" in words(http.get(html.unescape(retry)))
         assert "Done: Retry" in words(act(http, "/component", "Retry"))
-        until(lambda: worker.call(Account.at("ben").balance()) == 5)
+        until(lambda: worker.call(Account.at("ben").balance()) == 15)
         for name in ("Rate", "Teller&search=w1"):
             assert "No stored value" in words(http.get(f"/component?component={name}"))
 

@@ -53,7 +53,9 @@ def plan_action(client: Client, apps: Apps, query: Query) -> Action:
         case "retry":
             return Action(
                 f"Retry the message {query['id']} of {query['component']} {text(query.binary('key'))}",
-                "It is sent again now, and still takes effect at most once.",
+                "Later messages have overtaken it, so it runs out of order. It still takes effect at most once."
+                if "overtaken" in query
+                else "It is sent again now, and still takes effect at most once.",
                 link("component", app=query["app"], component=query["component"], key=query["key"]),
                 lambda: _retry(apps, query),
             )
