@@ -102,7 +102,7 @@ def test_terminated_backup_leaves_no_file(one: Cluster, tmp_path: Path, monkeypa
 
 def test_file_that_is_damaged_on_the_disk_does_not_get_its_name(one: Cluster, tmp_path: Path) -> None:
     def damage() -> None:
-        with next(tmp_path.glob(".*/snapshots/*")).open("r+b") as file:
+        with next(tmp_path.glob(".*/*/snapshots/*")).open("r+b") as file:
             file.seek(10_000)
             file.write(bytes(100))
 

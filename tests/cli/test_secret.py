@@ -62,7 +62,7 @@ def test_revoked_grants_are_shown_and_cannot_be_created_again() -> None:
     ("arguments", "message"),
     [
         (["new", "cluster.key"], "secrets are never overwritten"),
-        (["new", "no/such/folder"], "cannot write no/such/folder: No such file or directory"),
+        (["new", "no/such/folder"], "cannot write no/such/folder: no/such is not a directory"),
         (["new", "shop.key", "--add"], "shop.key contains a grant"),
         (["grant", "a", "-o", "x"], "Missing option '--secret'"),
         (["grant", "a", "--secret", "cluster.key", "-o", "x"], "this grant would allow nothing"),

@@ -24,6 +24,7 @@ from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.meta import SnapshotMeta
 from quorate.storage.snapshots import Snapshots
 from quorate.storage.storage import Storage
+from quorate.storage.whole_file import whole_file
 
 __all__ = [
     "INDEX_GAP",
@@ -233,11 +234,7 @@ def save_snapshot(
     log: the entries between the two are not in the file. Raises StorageError if the directory is damaged,
     InvalidArgument if the target exists.
     """
-    goal = Path(os.path.abspath(target))
-    if goal.exists():
-        raise InvalidArgument(f"cannot write {goal}: the file exists")
-    temporary = goal.with_name(goal.name + ".new")
-    with DataDirectory(path, create=False) as directory:
+    with whole_file(Path(target)) as temporary, DataDirectory(path, create=False) as directory:
         log = replay(directory.log_path)
         identity = directory.identity
         if (log.cluster, log.node, log.incarnation) != (identity.cluster, identity.node, identity.incarnation):
@@ -256,12 +253,8 @@ def save_snapshot(
                         shutil.copyfileobj(source, out)
         if folded is not None:
             folded.close()
-    with open(temporary, "rb") as copied:
-        os.fsync(copied.fileno())
-    with open_reader(str(temporary)) as reader:
-        reader.prove()
-    os.rename(temporary, goal)
-    sync_directory(str(goal.parent))
+        with open_reader(str(temporary)) as reader:
+            reader.prove()
     return meta, log.last[1]
 
 

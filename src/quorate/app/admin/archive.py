@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gzip
-import os
-import tempfile
 import zlib
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
@@ -18,7 +16,7 @@ from quorate.app.model.slots import Declaration
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 
-__all__ = ["Archive", "Checksum", "replacing", "write_archive"]
+__all__ = ["Archive", "Checksum", "write_archive"]
 
 VERSION: Final = 1
 PAGE_BYTES: Final = 1 << 19
@@ -54,21 +52,6 @@ class _Header(_Format):
 
 
 _line_decoder: Final[msgspec.json.Decoder[Row | dict[str, str]]] = msgspec.json.Decoder(Row | dict[str, str])
-
-
-@contextlib.contextmanager
-def replacing(path: Path) -> Iterator[Path]:
-    """Yield a private temporary file that durably replaces ``path`` if the block succeeds."""
-    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f"{path.stem}.partial-", suffix=path.suffix)
-    with contextlib.ExitStack() as stack:
-        stack.callback(os.close, descriptor)
-        stack.callback(Path(name).unlink, missing_ok=True)
-        yield Path(name)
-        os.fsync(descriptor)
-        os.replace(name, path)
-        directory = os.open(path.parent, os.O_RDONLY)
-        stack.callback(os.close, directory)
-        os.fsync(directory)
 
 
 async def write_archive(

@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec.structs import replace
 
-from quorate.app.admin.archive import Archive, Checksum, replacing, write_archive
+from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.model.slots import Declaration, slot_of
 from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
 from quorate.app.state.store import BulkStore, Row
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
 from quorate.limits import SLOTS_MAX
+from quorate.storage.whole_file import whole_file
 
 if TYPE_CHECKING:
     from quorate.app.state.postgres.catalog import Catalog
@@ -84,12 +85,11 @@ class Transfer:
         """Write the state of an app to a file, which appears when it is complete."""
         if not path.parent.is_dir() or (path.exists() and not path.is_file()):
             raise InvalidArgument(f"cannot export to {path}: expected a regular file in an existing directory")
-        if path.exists() and not self.may_replace:
-            raise Rejected(f"{path} exists: choose another name, or add --replace")
-        check_finished(source.app.name, source.app.record)
-        store = await source.open_state()
-        expected = await self._measure(store)
-        with replacing(path.resolve()) as temporary:
+        refusal = Rejected(f"{path} exists: choose another name, or add --replace")
+        with whole_file(path, replace=self.may_replace, if_exists=refusal) as temporary:
+            check_finished(source.app.name, source.app.record)
+            store = await source.open_state()
+            expected = await self._measure(store)
             await write_archive(temporary, source.app.name, source.app.components, self._pages("copying", store))
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()

@@ -20,6 +20,7 @@ from quorate.cli.inputs.settings import PathParam, setting
 from quorate.cli.output.formats import print_json
 from quorate.engine._engine import Secret
 from quorate.errors import ConfigError, InvalidArgument
+from quorate.storage.whole_file import whole_file
 
 __all__ = ["secret"]
 
@@ -39,14 +40,29 @@ def secret() -> None:
 
 def write_secret(path: Path, line: str, *, add: bool = False, advice: str) -> None:
     """Write a line to a file that only its owner can read. Without ``add``, an existing file is an error."""
-    flags = os.O_WRONLY | os.O_CREAT | (os.O_APPEND if add else os.O_EXCL)
+    refusal = ConfigError(f"{path} already exists, and secrets are never overwritten; {advice}")
+    data = f"{line}\n".encode("ascii")
     try:
-        with os.fdopen(os.open(path, flags, 0o600), "w", encoding="ascii") as file:
-            file.write(line + "\n")
-    except FileExistsError:
-        raise ConfigError(f"{path} already exists, and secrets are never overwritten; {advice}") from None
+        if add:
+            _append(path, data)
+        else:
+            with whole_file(path, if_exists=refusal) as temporary:
+                temporary.write_bytes(data)
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _append(path: Path, data: bytes) -> None:
+    """Append all of the data or nothing. A new file would not have the owner and the mounts that nodes rely on."""
+    with path.open("ab", buffering=0) as file:
+        size = file.tell()
+        try:
+            while data:
+                data = data[file.write(data) :]
+            os.fsync(file.fileno())
+        except BaseException:
+            file.truncate(size)
+            raise
 
 
 @secret.command()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import signal
 import time
 from pathlib import Path
 from typing import Final
@@ -18,7 +17,6 @@ from quorate.cli.inputs.settings import PathParam
 from quorate.cli.inputs.text import words
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
-from quorate.cli.processes.signals import exit_on_signal, handling
 from quorate.client.urls import parse_url
 from quorate.storage._storage import open_reader
 from quorate.storage.meta import SnapshotMeta
@@ -87,10 +85,7 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
     """Save a running cluster, with a progress bar on a terminal."""
     out = console(stderr=True)
     columns = "saving", BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn()
-    with (
-        handling([signal.SIGTERM], exit_on_signal),  # so that the unfinished file is deleted
-        Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars,
-    ):
+    with Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as bars:
         task = bars.add_task("saving", total=None)
 
         def show(done: int, total: int) -> None:

@@ -31,10 +31,10 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.node.membership import Membership
-from quorate.storage._storage import sync_directory
 from quorate.storage.directory import DataDirectory
 from quorate.storage.meta import SnapshotMeta
 from quorate.storage.snapshots import Snapshots
+from quorate.storage.whole_file import whole_file
 
 __all__ = ["save_running"]
 
@@ -56,32 +56,25 @@ def save_running(target: Target, file: Path, *, timeout: float, progress: Progre
 
     ``timeout`` applies to each request. If a member fails, the backup starts over on the next one.
     """
-    _check_new(file)
     secret = secret_of(target.secret)
-    cluster, revision, addresses = _sources(target, secret, timeout)
-    failures = []
-    for address in addresses:
-        with (
-            NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
-            tempfile.TemporaryDirectory(prefix=f".{file.name[:50]}.", suffix=".part", dir=file.parent) as folder,
-        ):
-            try:
-                meta, written = _write(_chunks(node, revision, timeout, progress), folder, cluster)
-            except AccessDenied:
-                raise
-            except (NotHappened, Indeterminate, Unsupported) as error:
-                failures.append(f"{address}: {member_error(str(error))}")
-                continue
-            _publish(written, file)
-            return meta
-    raise NotHappened(f"no member could send a backup, and {file} was not written:\n" + "\n".join(failures))
-
-
-def _check_new(file: Path) -> None:
-    if os.path.lexists(file):
-        raise InvalidArgument(f"cannot write {file}: the file exists; choose another name")
-    if not file.parent.is_dir():
-        raise InvalidArgument(f"cannot write {file}: {file.parent} is not a directory; create it first")
+    with whole_file(file) as temporary:
+        cluster, revision, addresses = _sources(target, secret, timeout)
+        failures = []
+        for address in addresses:
+            with (
+                NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
+                tempfile.TemporaryDirectory(dir=temporary.parent) as folder,
+            ):
+                try:
+                    meta, written = _write(_chunks(node, revision, timeout, progress), folder, cluster)
+                except AccessDenied:
+                    raise
+                except (NotHappened, Indeterminate, Unsupported) as error:
+                    failures.append(f"{address}: {member_error(str(error))}")
+                    continue
+                os.rename(written, temporary)
+                return meta
+        raise NotHappened(f"no member could send a backup, and {file} was not written:\n" + "\n".join(failures))
 
 
 def _sources(target: Target, secret: Secret | None, timeout: float) -> tuple[bytes | None, int, list[str]]:
@@ -140,14 +133,3 @@ def _write(chunks: Iterator[bytes], folder: str, cluster: bytes | None) -> tuple
             for chunk in chunks:
                 writer.write(chunk)
             return writer.meta, str(writer.finish())
-
-
-def _publish(written: str, file: Path) -> None:
-    """Give the verified file its final name, unless another file has taken that name in the meantime."""
-    os.chmod(written, 0o600)
-    try:
-        os.link(written, file)
-    except OSError:  # the name is taken, or the file system has no hard links
-        _check_new(file)
-        os.rename(written, file)
-    sync_directory(str(file.parent))

@@ -58,8 +58,6 @@ def export(name: str, file: Path, store: str, replace: bool, url: str | None, ti
 
     FILE appears when it is complete and verified. It is compressed if its name ends with .gz.
     """
-    if str(file) == "-":
-        raise InvalidArgument("cannot export to standard output, because the result is read back: name a file")
     rows = _run(lambda transfer, source: transfer.export(source, file), name, url, store, timeout, {}, replace)
     _report(as_json, rows, f"exported {name} to {file}")
 
