@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from cli.running import invoke, until
 from postgres import ledger
 from postgres.ledger import KEYS, deposit, eventually, make_app
 from quorate.app.admin.archive import write_archive
+from quorate.app.admin.removal import REMOVING
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import MARKER
@@ -219,6 +221,41 @@ def test_damaged_file_changes_nothing(run, url, tmp_path):
     path.write_bytes(b"\xef\xbb\xbf" + data.replace(b"\n", b"\r\n\r\n"))
     assert '"done": true' in run("import", "state", "--replace", "--json")
     assert deposit(url, None) == 2
+
+
+@pytest.mark.parametrize("has_checksum", [True, False], ids=["current", "written by 0.2"])
+def test_damaged_header_changes_nothing(run, url, tmp_path, has_checksum):
+    rows = [
+        Row("Cart", b"ben", "reminder", 1, b"late", b"", 0.1),
+        Row("Till", b"", "reminder", 0, b"late", b"", 0.1),
+        Row("Meter", b"", "reminder", "host", b"late", b"", 0.1),
+        Row("Note", b"anna", "head", None, b"", b"x"),
+    ]
+    components = {
+        "Cart": Declaration("sharded", 4), "Till": Declaration("singleton"), "Meter": Declaration("daemon per node"),
+        "Note": Declaration("sharded", 9), "Idle": Declaration("sharded" + REMOVING, 2),
+    }  # fmt: skip
+
+    async def pages():
+        yield rows
+
+    path = tmp_path / "state"
+    asyncio.run(write_archive(path, "ledger", components, pages()))
+    data = path.read_bytes() if has_checksum else re.sub(rb',"checksum":"\w+"', b"", path.read_bytes())
+    edits = [
+        (b'"Cart"', b'"Basket"'), (b'"Cart"', b'"Idle"'), (b'"Till":{"kind":"singleton"},', b""),
+        (b'"slots":4', b'"slots":64'), (b'"slots":9', b'"slots":0'), (b'"slots":9', b'"slot":9'),
+        (b'"singleton"', b'"singelton"'), (b'"singleton"', b'"daemon per node"'), (b'"daemon per node"', b'"sharded"'),
+        (b'"sharded","slots":9', b'"singleton"'),
+    ]  # fmt: skip
+    if has_checksum:  # the rows cannot reveal these
+        edits += [(b'"Idle"', b'"Busy"'), (b'"slots":9', b'"slots":8'), (b"per node", b"per worker")]
+    for old, new in edits:
+        path.write_bytes(data.replace(old, new, 1))
+        assert "is damaged" in run("import", "state", code=2), new
+    assert rows_of(url) == []
+    path.write_bytes(data)
+    assert "4 rows, verified" in run("import", "state")
 
 
 def test_mistakes_change_nothing(run, url, tmp_path):

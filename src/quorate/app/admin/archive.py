@@ -1,4 +1,8 @@
-"""The file of ``quorate app export``: JSON Lines with a header, one line for each row, and a checksum at the end."""
+"""The file of ``quorate app export``: JSON Lines with a header, one line for each row, and a checksum at the end.
+
+That checksum covers only the rows, so the header has one of its own. Quorate 0.2 neither writes nor reads it. A header
+without one is compared with the rows instead.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,17 @@ from typing import IO, Final, Literal, cast
 import msgspec
 import xxhash
 
-from quorate.app.model.slots import Declaration
+from quorate.app.admin.removal import REMOVING
+from quorate.app.model.slots import Declaration, slot_of
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
+from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
 VERSION: Final = 1
 PAGE_BYTES: Final = 1 << 19
+_KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
 
 
 class Checksum:
@@ -49,6 +56,20 @@ class _Format(msgspec.Struct):
 class _Header(_Format):
     app: str
     components: dict[str, Declaration]
+    checksum: str | None = None
+
+
+class _StrictDeclaration(Declaration, frozen=True, forbid_unknown_fields=True):
+    """A misspelled ``slots`` must not mean one slot."""
+
+
+class _StrictHeader(msgspec.Struct):
+    components: dict[str, _StrictDeclaration]
+
+
+def _header_checksum(app: str, components: dict[str, Declaration]) -> str:
+    declarations = sorted((name, declaration.kind, declaration.slots) for name, declaration in components.items())
+    return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((app, declarations)))
 
 
 _line_decoder: Final[msgspec.json.Decoder[Row | dict[str, str]]] = msgspec.json.Decoder(Row | dict[str, str])
@@ -59,8 +80,9 @@ async def write_archive(
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
+    header = _Header("quorate-state", VERSION, app, components, _header_checksum(app, components))
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
-        file.write(encoder.encode_lines([_Header("quorate-state", VERSION, app, components)]))
+        file.write(encoder.encode_lines([header]))
         async for rows in pages:
             checksum.add(rows)
             file.write(encoder.encode_lines(rows))
@@ -77,7 +99,14 @@ class Archive:
             version = msgspec.json.decode(line, type=_Format).version
             if version != VERSION:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
-            self.components: Final = msgspec.json.decode(line, type=_Header).components
+            header = msgspec.json.decode(line, type=_Header)
+            msgspec.json.decode(line, type=_StrictHeader)
+        self.components: Final = header.components
+        self._is_header_verified = header.checksum is not None
+        if header.checksum is None:
+            self._check_declarations()
+        elif header.checksum != _header_checksum(header.app, header.components):
+            raise self._wrong_header("does not match its checksum")
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[IO[bytes]]:
@@ -89,6 +118,35 @@ class Archive:
 
     def _damaged(self, reason: str) -> InvalidArgument:
         return InvalidArgument(f"{self._path} is damaged, or was not written by `quorate app export`: {reason}")
+
+    def _wrong_header(self, problem: str) -> InvalidArgument:
+        return self._damaged(
+            f"its first line {problem}. Import the file as it was exported; --slots changes a number of slots, and "
+            "name= in the program keeps the stored name of a renamed component"
+        )
+
+    def _check_declarations(self) -> None:
+        for name, declaration in self.components.items():
+            kind = declaration.kind.removesuffix(REMOVING)
+            slots_max = SLOTS_MAX if kind == "sharded" else 1 if kind in _KINDS_WITHOUT_KEYS else 0
+            if not 1 <= declaration.slots <= slots_max:
+                raise self._wrong_header(f"has the invalid kind {kind!r} with slots={declaration.slots} for {name!r}")
+
+    def _check_declared(self, row: Row) -> None:
+        """Raise InvalidArgument unless a component of the header can have stored this row."""
+        declaration = self.components.get(row.component)
+        if declaration is None:
+            raise self._wrong_header(f"lacks the component {row.component!r}, which has rows in the file")
+        kind = declaration.kind.removesuffix(REMOVING)
+        if kind.startswith("daemon"):
+            fits = not row.key and not isinstance(row.slot, int)
+        else:
+            fits = (kind == "sharded" or not row.key) and row.slot in (None, slot_of(row.key, declaration.slots))
+        if not fits:
+            raise self._wrong_header(
+                f"has the kind {kind!r} with slots={declaration.slots} for {row.component!r}, which does not fit the "
+                f"row of the key {row.key!r}"
+            )
 
     async def dump(self) -> AsyncIterator[list[Row]]:
         """Yield all rows in pages. Raises InvalidArgument, at the latest after the last, if the file is damaged."""
@@ -102,6 +160,8 @@ class Archive:
                         rows.append(line)
                     else:
                         expected = line.get("checksum", "")
+                for row in () if self._is_header_verified else rows:
+                    self._check_declared(row)
                 checksum.add(rows)
                 yield rows
         if str(checksum) != expected:
