@@ -15,17 +15,52 @@ import base64
 import json
 import math
 import time
+from collections.abc import Sequence
 from datetime import datetime
-from typing import Annotated, Any, Final
+from decimal import Decimal
+from typing import Annotated, Any, Final, final
 
 import msgspec
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["from_json", "key_fields", "key_of", "parse_json", "timestamp", "to_json"]
+__all__ = ["Number", "from_json", "key_fields", "key_of", "parse_json", "timestamp", "to_json"]
 
 _TAGS: Final = frozenset({"$bytes", "$time", "$float", "$map", "$msgpack"})
 _SECONDS_MAX: Final = 253_402_300_799
+
+
+@final
+class Number(float):
+    """A JSON number with a fraction or an exponent, which remembers its digits.
+
+    >>> Number("0.1").is_exact, Number("0.10000000000000001").is_exact, Number("1234567890123456789.01").is_exact
+    (True, True, False)
+    """
+
+    def __init__(self, text: str) -> None:
+        self.text: Final = text
+
+    @property
+    def is_in_range(self) -> bool:
+        """Whether the float is neither infinite nor a false zero."""
+        return math.isfinite(self) and (bool(self) or not self.text.lower().partition("e")[0].strip("-0."))
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the float can be printed with the digits that were typed."""
+        if not self.is_in_range or not self:
+            return self.is_in_range
+        typed = Decimal(self.text)
+        return typed in (Decimal(repr(self)), Decimal(f"{self:.{len(typed.as_tuple().digits)}g}"))
+
+    @property
+    def loss(self) -> str:
+        """The message for a number that is not exact."""
+        return (
+            f'the number {self.text} would become the float {self!r}; write "{self.text}" in double quotes for a '
+            f'Decimal, or {{"$float": "{self.text}"}} to round it'
+        )
 
 
 def to_json(data: bytes | msgspec.Raw) -> Any:
@@ -66,6 +101,12 @@ def from_json(value: Any) -> bytes:
 def _untagged(value: Any) -> Any:
     if isinstance(value, list):
         return tuple(map(_untagged, value))
+    if isinstance(value, Number):
+        if not value.is_exact:
+            raise ValueError(value.loss)
+        return float(value)
+    if isinstance(value, int) and not -(2**63) <= value < 2**64:
+        raise ValueError(f'the integer {value} needs more than 64 bits; write "{value}" in double quotes for a Decimal')
     if not isinstance(value, dict):
         return value
     match list(value.items()):
@@ -76,16 +117,30 @@ def _untagged(value: Any) -> Any:
         case [("$float", text)]:
             return float(text)
         case [("$map", pairs)]:
-            return dict(_untagged(pairs))
+            return _unique(_untagged(pairs))
         case [("$msgpack", text)]:
             return msgspec.msgpack.decode(base64.b64decode(text, validate=True), type=msgspec.Raw)
     return {key: _untagged(item) for key, item in value.items()}
 
 
+def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
+    members = {}
+    for key, item in pairs:
+        if key in members:
+            raise InvalidArgument(f"the key {key!r} occurs twice in one JSON object: remove one")
+        members[key] = item
+    return members
+
+
 def parse_json(text: bytes) -> Any:
-    """Parse JSON in any Unicode encoding, with or without a byte order mark. Raises InvalidArgument."""
+    """Parse JSON in any Unicode encoding, with or without a byte order mark. Raises InvalidArgument.
+
+    A number that is not an integer becomes a :class:`Number`.
+    """
     try:
-        return json.loads(text)
+        return json.loads(text, parse_float=Number, object_pairs_hook=_unique)
+    except InvalidArgument:
+        raise
     except (ValueError, RecursionError) as error:
         shown = text[:60].decode(errors="replace")
         raise InvalidArgument(f"invalid JSON {shown!r}: {error}; text needs double quotes, as in '\"anna\"'") from None

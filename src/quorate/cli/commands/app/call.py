@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,7 +16,6 @@ from quorate.errors import CallFailed, InvalidArgument, QuorateError
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.model.definition import Definition
-    from quorate.app.model.methods import Method
 
 __all__ = ["call"]
 
@@ -35,9 +32,11 @@ def call(
 ) -> None:  # fmt: skip
     """Call a method, and print its result as JSON.
 
-    Each argument is JSON or NAME=JSON; plain text needs no quotes. A singleton has no KEY, and the KEY of a daemon is
-    the name of its node or worker. A stream prints one line for each value.
+    Each argument is JSON or NAME=JSON. Plain text needs no quotes, unless it looks like JSON: write '"10115"'. A
+    singleton has no KEY, and the KEY of a daemon is the name of its node or worker. A stream prints one line for each
+    value.
     """
+    from quorate.app.admin.arguments import parse_arguments
     from quorate.app.admin.connection import listed
     from quorate.app.admin.values import to_json
     from quorate.cli.commands.app.loading import load
@@ -51,7 +50,7 @@ def call(
         problem = f"unknown method {readable(rest[0])!r}" if rest else "KEY or METHOD is missing"
         raise InvalidArgument(f"{problem}; the methods of {component} are {listed(definition.methods)}")
     method = definition.methods[readable(rest[0])]
-    destination, arguments = _parse_destination(definition, key), _parse_arguments(method, rest[1:])
+    destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:])
 
     def show(result: Any) -> None:
         value = to_json(method.encode(result))
@@ -85,28 +84,3 @@ def _parse_destination(definition: Definition, key: bytes) -> dict[str, Any]:
     if kind.startswith("daemon"):
         return {"key": None, kind.removeprefix("daemon per "): readable(key)}
     return {"key": definition.decode_key(parse_key(definition, key))}
-
-
-def _parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
-    """Return the arguments in the types that the method declares."""
-    positional, named = [], {}
-    for word in words:
-        if match := re.fullmatch(rb"([A-Za-z_]\w*)=(.*)", word, re.DOTALL):
-            named[match[1].decode()] = _parse_value(match[2])
-        else:
-            positional.append(_parse_value(word))
-    return method.decode_arguments(method.encode_arguments(tuple(positional), named))
-
-
-def _parse_value(word: bytes) -> object:
-    import msgspec
-
-    from quorate.app.admin.values import from_json, parse_json
-
-    try:
-        value = parse_json(word)
-    except InvalidArgument:
-        if word.lstrip().startswith((b"{", b"[", b'"')):
-            raise
-        return word.decode(errors="surrogateescape")
-    return msgspec.Raw(from_json(value))
