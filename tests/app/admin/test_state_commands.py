@@ -17,7 +17,7 @@ from app.admin.conftest import on_every_store
 from cli.running import PATIENCE, until
 from quorate.app import Retry, running
 from quorate.app.admin.values import from_json, to_json
-from quorate.app.hosting import outbox
+from quorate.app.hosting import maintenance, outbox, requests
 from quorate.app.sync import SyncRunning
 from quorate.app.transport import wire
 
@@ -101,6 +101,62 @@ def test_change_follows_on_deactivate_and_keeps_the_schema(worker, shell):
     shell.run(f"state set bank Card {str(id).upper()} 3 --schema 1")
     shell.run(f'state set bank Card "{id}" 4')
     assert worker.call(Card.at(id).limit()) == 400
+
+
+@on_every_store
+def test_change_says_what_did_not_exist(worker, shell):
+    assert "this created a new key" in shell.run("state set bank Account ana 1").stdout
+    assert shell.json("state set bank Account ana 2") == {"done": True, "existed": True, "created": None}
+    for words, created in (
+        ("ana 1 --map m --item ab", "map"),
+        ("ana 1 --map m --item a", "item"),
+        ("ana 2 --map m --item a", None),
+        ("ben 1 --map m --item a", "key"),
+        ("ben 1", "value"),
+    ):
+        assert shell.json(f"state set bank Account {words}")["created"] == created
+    assert "nothing to delete" in shell.run("state delete bank Account anna").stdout
+    assert [shell.json("state delete bank Account ana --map m")["existed"] for _ in range(2)] == [True, False]
+
+
+@on_every_store
+@pytest.mark.parametrize("place", ["anna", "anna --map m --item a"])
+def test_conditional_change_needs_the_value_that_was_read(worker, shell, tmp_path, place):
+    def change(*arguments, code=0):
+        return shell.run(f"state set bank Account {place}", *arguments, code=code).stderr
+
+    assert "does not exist" in change("1", "--if-value=null", code=1)
+    change('{"b": {"$bytes": "/w=="}, "a": [1, {"$float": "nan"}]}', "--if-missing")
+    assert "exists" in change("1", "--if-missing", code=1)
+    old = tmp_path / "old.json"
+    old.write_text(json.dumps(shell.json(f"state get bank Account {place}")["value"], sort_keys=True), "utf-16")
+    change("1", f"--if-value=@{old}")
+    for stale in (f"@{old}", "true"):
+        assert "differs from --if-value" in change("2", "--if-value", stale, code=1)
+    shell.run(f"state delete bank Account {place} --if-value 2", code=1)
+    shell.run(f"state delete bank Account {place} --if-value 1")
+    shell.run(f"state get bank Account {place}", code=1)
+
+
+def test_conditional_change_keeps_the_write_of_a_running_call(worker, shell):
+    worker.call(Account.at("anna").credit(5))
+    bank.entered.clear()
+    bank.proceed.clear()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
+        assert bank.entered.wait(PATIENCE)
+        change = pool.submit(shell.run, "state set bank Account anna 50 --if-value 5", code=1)
+        until(lambda: not bank.app.running.host.active["Account"])
+        bank.proceed.set()
+        assert "has just changed" in change.result().stderr
+    assert worker.call(Account.at("anna").balance()) == 6
+
+
+def test_owner_that_knows_no_conditions_writes_nothing(worker, shell, monkeypatch):
+    monkeypatch.setattr(maintenance, "Request", requests.Load | requests.ParseKey | requests.Write)  # as in 0.2
+    shell.run("state set bank Account anna 1")
+    assert "needs Quorate 0.3" in shell.run("state set bank Account anna 2 --if-value 1", code=1).stderr
+    assert shell.json("state get bank Account anna")["value"] == 1
 
 
 def test_change_waits_for_the_running_call(worker, shell):
@@ -249,6 +305,12 @@ def test_mistakes_are_explained(worker, shell):
         "state set bank Account anna text": "double quotes",
         "state set bank Account anna [1, 2]": "single quotes",
         'state set bank Account anna {"$bytes":5}': "cannot be encoded",
+        "state set bank Account anna 1234567890123456789.01": "in double quotes for a Decimal",
+        'state set bank Account anna {"a":1,"a":2}': "occurs twice",
+        "state set bank Account anna 1 --if-value @missing.json": "cannot read --if-value",
+        "state set bank Account anna 1 --if-value 1 --if-missing": "choose either",
+        "state delete bank Account anna --map m --if-value 1": "add --item",
+        f"{CALL} Account anna credit 5 10115": "'\"10115\"'",
         "state delete bank Account anna --item x": "add --map",
         f"{CALL} Account balance": "KEY or METHOD is missing",
         f"{CALL} Account anna credit many": "cents: Expected `int`",

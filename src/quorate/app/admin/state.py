@@ -10,7 +10,7 @@ import base64
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final, Literal, TypeAlias, TypeVar, final
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -20,13 +20,13 @@ from quorate.app.admin.readers import Reader
 from quorate.app.admin.values import key_fields, timestamp, to_json
 from quorate.app.hosting.requests import Listed, ParseKey, Settle
 from quorate.app.model.slots import slot_of
-from quorate.app.state.head import Head, decode_head
+from quorate.app.state.head import EMPTY, Head, decode_head
 from quorate.app.state.messages import PAIR_BYTES, Receipt, StoredMessage, sequence_of
 from quorate.app.state.store import Address, Row
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 
-__all__ = ["Document", "Inspector", "address_of", "find_address"]
+__all__ = ["Document", "Inspector", "Stored", "address_of", "find_address"]
 
 T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
@@ -34,6 +34,13 @@ Document: TypeAlias = dict[str, Any]
 MAPS_MAX: Final = 100
 PAGE_MESSAGES: Final = 500
 MESSAGE_KINDS: Final[Sequence[Listed]] = ("failed", "message")
+
+
+class Stored(NamedTuple):
+    """A stored value, or else the outermost part of its address that is ``missing``."""
+
+    value: bytes | None
+    missing: Literal["key", "value", "map", "item"] | None
 
 
 def address_of(admin: Admin, component: str, key: bytes | None) -> Address:
@@ -120,12 +127,25 @@ class Inspector:
 
     async def items(self, address: Address, map: str, prefix: str, after: str | None, limit: int) -> Document:
         """List the items of a map."""
-        generation = ((await self.head(address)).generations or {}).get(map, 0)
-        folder = f"{quote(map, safe='')}/{generation}/".encode()
+        folder = _folder(await self.head(address), map)
         start = folder + (prefix if after is None else _decode_cursor(after, str) + "\0").encode()
         entries = await self._reader.scan(address, "item", start, prefix_end(folder + prefix.encode()), limit + 1)
         items = {entry.name[len(folder) :].decode(): to_json(entry.value or b"") for entry in entries[:limit]}
         return {"items": items, "next": _encode_cursor(list(items)[-1]) if len(entries) > limit else None}
+
+    async def find(self, address: Address, map: str | None, item: str | None) -> Stored:
+        """Return the value of a key or an item, or without an ``item`` the first one of the map."""
+        head = await self.head(address)
+        if map is None:
+            value = bytes(head.value[0]) if head.value else None
+            return Stored(value, "key" if head == EMPTY else "value" if value is None else None)
+        folder = _folder(head, map)
+        name = folder + (item or "").encode()
+        first = await self._reader.scan(address, "item", folder, prefix_end(folder), 1)
+        entries = first if item is None else await self._reader.scan(address, "item", name, name + b"\0", 1)
+        if entries:
+            return Stored(entries[0].value, None)
+        return Stored(None, "item" if first else "key" if head == EMPTY else "map")
 
     # ``scope`` is one key, the name of a component, or None for the whole app.
 
@@ -256,6 +276,10 @@ class Inspector:
             rows = part + [row for row in rows if row.name not in names]
         cursor = _encode_cursor(msgspec.structs.replace(rows[limit - 1], value=None)) if len(rows) > limit else None
         return rows[:limit], cursor
+
+
+def _folder(head: Head, map: str) -> bytes:
+    return f"{quote(map, safe='')}/{(head.generations or {}).get(map, 0)}/".encode()
 
 
 def _message(row: Row) -> StoredMessage:

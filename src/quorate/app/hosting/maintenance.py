@@ -20,7 +20,20 @@ from quorate.app.hosting.chores import Chore
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.outbox import receiver_of
 from quorate.app.hosting.owned import OwnedSlot
-from quorate.app.hosting.requests import Entries, Examine, Keys, Load, Measure, ParseKey, Request, Scan, Settle, Write
+from quorate.app.hosting.requests import (
+    Entries,
+    Examine,
+    Keys,
+    Load,
+    Measure,
+    ParseKey,
+    Request,
+    Scan,
+    Settle,
+    Write,
+    WriteIf,
+    digest_of,
+)
 from quorate.app.hosting.traffic import Meter, Traffic
 from quorate.app.hosting.vitals import Vitals
 from quorate.app.model.definition import Definition
@@ -32,7 +45,7 @@ from quorate.app.state.store import Address, Entry, StateStore
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import Call, Reply, SendAnswer
-from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Unsupported
+from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
 __all__ = ["Maintenance", "parse_key"]
 
@@ -113,6 +126,8 @@ class Maintenance:
     async def _write(self, owned: OwnedSlot, request: Write) -> None:
         with self._open(owned, request.address) as state:
             await state.load()
+            if isinstance(request, WriteIf):
+                await _check_unchanged(state, owned.definition, request)
             if request.map is None:
                 if request.value is not None:
                     await make_room(state, len(request.value))
@@ -156,6 +171,18 @@ class Maintenance:
                 self._host.facilities.problems.remove(owned, request.address.key, action)
                 _log.warning("an operator has asked to %s %s of %s", request.action, ids, state.shown)
             return count
+
+
+async def _check_unchanged(state: KeyState, definition: Definition, request: WriteIf) -> None:
+    if request.map is None or request.item is None:
+        stored = next(iter(state.latest.value), None)
+    else:
+        stored = await StateView(state, definition, lambda: None).map(request.map, msgspec.Raw).get(request.item)
+    if digest_of(stored) != request.digest:
+        raise Rejected(
+            f"a call or on_deactivate() has just changed the state of {state.shown}, so nothing was written: read it "
+            "again with `quorate app state get`"
+        )
 
 
 async def _find_message(state: KeyState, name: bytes) -> Entry | None:

@@ -5,6 +5,7 @@ A request is the argument of a call to the method ``ADMIN``, which workers of Qu
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -13,7 +14,7 @@ from quorate.app.state.store import Address, Kind, Row
 
 __all__ = [
     "ADMIN", "Entries", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "Request", "Scan", "Settle",
-    "Write",
+    "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
 ADMIN: Final = ".admin"
@@ -85,6 +86,20 @@ class Write(msgspec.Struct, tag=True):
     item: str | None = None
 
 
+class WriteIf(Write, kw_only=True):
+    """Write only if the value or the item still has this :func:`digest_of`.
+
+    This is not a field of :class:`Write`, because a worker of Quorate 0.2 would ignore the field and write anyway.
+    """
+
+    digest: bytes
+
+
+def digest_of(value: bytes | msgspec.Raw | None) -> bytes:
+    """Return the digest of a stored value, which is empty if there is no value."""
+    return b"" if value is None else hashlib.blake2b(value, digest_size=16).digest()
+
+
 class Settle(msgspec.Struct, tag=True):
     """Retry or drop a message of a sender, whether it waits or was set aside, and ``more`` of the same pair.
 
@@ -97,4 +112,4 @@ class Settle(msgspec.Struct, tag=True):
     more: tuple[bytes, ...] = ()
 
 
-Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | Settle
+Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | WriteIf | Settle

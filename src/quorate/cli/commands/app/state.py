@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -16,10 +19,11 @@ from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import print_json, readable, report_done
 from quorate.cli.output.tables import console, fitted
-from quorate.errors import InvalidArgument, Rejected
+from quorate.errors import InvalidArgument, QuorateError, Rejected, Unsupported
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.state import Document, Inspector
+    from quorate.app.admin.connection import Admin
+    from quorate.app.admin.state import Document, Inspector, Stored
     from quorate.app.state.store import Address
 
 __all__ = ["STATE_COMMANDS"]
@@ -31,6 +35,9 @@ limit_option = click.option(
 after_option = click.option("--after", metavar="CURSOR", help="Continue after the page that returned this cursor.")
 map_option = click.option("--map", "map_name", metavar="NAME", help="Use this map of the key instead of its value.")
 item_option = click.option("--item", metavar="KEY", help="Use this item of the map.")
+if_value_option = click.option(
+    "--if-value", type=KEY, metavar="JSON|@FILE", help="Change nothing unless this is still the stored value."
+)
 
 
 @asynccontextmanager
@@ -158,6 +165,8 @@ async def get_state(
 @map_option
 @item_option
 @click.option("--schema", type=click.IntRange(0, 2**31), help="Schema of the value.  [default: the old value's]")
+@if_value_option
+@click.option("--if-missing", is_flag=True, help="Change nothing if there is a stored value.")
 @client_options
 def set_state(
     words: tuple[bytes, ...], map_name: str | None, item: str | None, schema: int | None, **options: Any
@@ -165,7 +174,9 @@ def set_state(
     """Replace the value of KEY.
 
     If JSON is -, the value is read from standard input. The owner of KEY lets running calls finish, stores the value,
-    and starts a new instance.
+    and starts a new instance. To keep what calls write meanwhile, pass the output of `state get` to --if-value.
+
+    Exit codes: 0 the value is stored; 1 the condition does not hold, or the command has failed.
     """
     from quorate.app.admin.values import from_json, parse_json
 
@@ -183,29 +194,91 @@ def set_state(
 @key_argument
 @map_option
 @item_option
+@if_value_option
 @client_options
 def delete_state(**options: Any) -> None:
     """Delete the value of KEY, a map, or an item.
 
     Everything else stays, as with self.state.delete(). The owner of KEY starts a new instance.
     """
-    _write(value=None, schema=None, **options)
+    _write(value=None, schema=None, if_missing=False, **options)
 
 
 @asynchronous
 async def _write(
     key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
-    as_json: bool, **target: Any,
+    if_value: bytes | None, if_missing: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
     from quorate.app.admin.state import find_address
-    from quorate.app.hosting.requests import Write
+    from quorate.app.hosting.requests import Write, WriteIf, digest_of
 
     _check_item(map_name, item)
-    async with connect_admin(**target) as admin:
-        await admin.change(Write(await find_address(admin, component, key), value, schema, map_name, item))
+    if if_value is not None and if_missing:
+        raise InvalidArgument("choose either --if-value or --if-missing")
+    if if_value is not None and map_name is not None and item is None:
+        raise InvalidArgument("--if-value compares one value: add --item KEY")
+    expected = None if if_value is None else _read_expected(if_value)
     part = "value" if map_name is None else f"map {map_name!r}" if item is None else f"item {item!r}"
-    verb = "deleted" if value is None else "stored"
-    report_done(as_json, f"{verb} the {part} of {component} {readable(key or b'')}".rstrip())
+    subject = f"the {part} of {component} {readable(key or b'')}".rstrip()
+    async with connect_admin(**target) as admin:
+        address = await find_address(admin, component, key)
+        is_conditional = if_missing or expected is not None
+        try:
+            before = await _find(admin, address, map_name, item)
+        except QuorateError:
+            if is_conditional:
+                raise
+            before = None  # it is needed only for the report, and the owner may still be able to write
+        if before is None or not is_conditional:
+            await admin.change(Write(address, value, schema, map_name, item))
+        else:
+            _check_expected(subject, before.value, expected)
+            try:
+                await admin.change(WriteIf(address, value, schema, map_name, item, digest=digest_of(before.value)))
+            except Unsupported as error:
+                raise Unsupported(f"nothing was written, because a condition needs Quorate 0.3: {error}") from None
+    _report_write(as_json, subject, before, is_deletion=value is None)
+
+
+async def _find(admin: Admin, address: Address, map_name: str | None, item: str | None) -> Stored:
+    from quorate.app.admin.readers import open_reader
+    from quorate.app.admin.state import Inspector
+
+    async with open_reader(admin) as reader:
+        return await Inspector(admin, reader).find(address, map_name, item)
+
+
+def _read_expected(text: bytes) -> bytes:
+    from quorate.app.admin.values import from_json, parse_json
+
+    try:
+        return from_json(parse_json(Path(os.fsdecode(text[1:])).read_bytes() if text.startswith(b"@") else text))
+    except (InvalidArgument, OSError) as error:
+        raise InvalidArgument(f"cannot read --if-value: {error}") from None
+
+
+def _check_expected(subject: str, stored: bytes | None, expected: bytes | None) -> None:
+    """Compare two values as `state get` shows them, regardless of the order of their fields."""
+    from quorate.app.admin.values import to_json
+
+    ours, theirs = (data and json.dumps(to_json(data), sort_keys=True) for data in (stored, expected))
+    if ours != theirs:
+        problem = "does not exist" if stored is None else "exists" if expected is None else "differs from --if-value"
+        raise Rejected(f"{subject} {problem}, so nothing was written: read it again with `quorate app state get`")
+
+
+def _report_write(as_json: bool, subject: str, before: Stored | None, *, is_deletion: bool) -> None:
+    """Confirm a change, and say if its target did not exist, because a name may have been mistyped."""
+    missing = before and before.missing
+    text = f"{'deleted' if is_deletion else 'stored'} {subject}"
+    if before is None:
+        text += "; whether it existed could not be read"
+    elif missing and is_deletion:
+        text = f"nothing to delete: {subject} does not exist"
+    elif missing:
+        text += f"; this created a new {missing}"
+    created = {} if is_deletion else {"created": missing}
+    report_done(as_json, text, existed=None if before is None else not missing, **created)
 
 
 @click.command()
