@@ -86,3 +86,12 @@ def test_secret_that_cannot_grow_stays_readable(tmp_path):
     )  # fmt: skip
     assert "cannot write key" in result.stderr
     assert (tmp_path / "key").read_bytes() == before
+
+
+@pytest.mark.parametrize("words", ["--history -", "--picture -", "--check history --picture ./history"])
+def test_torture_refuses_a_dash_and_keeps_its_history(tmp_path, words):
+    (tmp_path / "history").write_text("events")
+    result = invoke("torture", *words.split(), cwd=tmp_path)
+    assert result.exit_code == 2
+    assert "standard output" in result.output or "would replace" in result.output
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["events"]

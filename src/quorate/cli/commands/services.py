@@ -6,9 +6,7 @@ import contextlib
 import functools
 import json
 import math
-import os
 import re
-import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final, final
@@ -30,6 +28,7 @@ from quorate.client.urls import VARIABLE
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError, QuorateError
 from quorate.services import Check, HTTPCheck, Instance, TCPCheck
+from quorate.storage.whole_file import whole_file
 
 __all__ = ["services"]
 
@@ -144,15 +143,8 @@ def prometheus_targets(instances: Iterable[Instance]) -> list[dict[str, Any]]:
 
 def _write_targets(path: Path, instances: Iterable[Instance]) -> None:
     """Replace the file atomically, so that Prometheus never reads a partial one."""
-    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            json.dump(prometheus_targets(instances), file, ensure_ascii=False, indent=2)
-        os.chmod(name, 0o644)
-        os.replace(name, path)
-    except BaseException:
-        os.unlink(name)
-        raise
+    with whole_file(path, replace=True, mode=0o644) as temporary:
+        temporary.write_text(json.dumps(prometheus_targets(instances), ensure_ascii=False, indent=2), encoding="utf-8")
 
 
 registration_options = combine(

@@ -97,6 +97,10 @@ def torture(
     for path in (history, picture):
         if path is not None and not path.absolute().parent.is_dir():
             raise click.UsageError(f"no such directory for {path}")
+        if str(path) == "-":
+            raise click.UsageError("cannot write to standard output ('-'), which gets the report: name a file")
+    if picture is not None and picture.resolve() in [path.resolve() for path in (history, saved_history) if path]:
+        raise click.UsageError(f"the picture would replace the history {picture}: choose another name")
     if saved_history is not None:
         events = record.read_history(saved_history)
     else:
