@@ -6,6 +6,7 @@ events, and the callbacks of one owner never wait for those of another.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import os
@@ -16,9 +17,28 @@ from typing import Any, final
 
 from quorate.engine.slot import Slot
 
-__all__ = ["CallbackThread"]
+__all__ = ["CallbackThread", "await_fully", "refuse_unfinished"]
 
 _log = logging.getLogger("quorate.client")
+
+
+def refuse_unfinished(result: object, advice: str = "use quorate.aio, or pass a plain function") -> None:
+    """Raise TypeError if a user's function has returned an awaitable or a generator instead of doing its work."""
+    if inspect.isasyncgen(result) or inspect.isgenerator(result):
+        raise TypeError(f"{result.__qualname__}() yields values, so its code has not run: use `return` instead")
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        name = getattr(result, "__qualname__", type(result).__name__)
+        raise TypeError(f"nobody awaits the result of {name}(): {advice}")
+
+
+async def await_fully(result: Any) -> Any:
+    """Await the result of a user's function for as long as it is awaitable. Raises TypeError for a generator."""
+    while inspect.isawaitable(result):
+        result = await result
+    refuse_unfinished(result)
+    return result
 
 
 @final
@@ -68,11 +88,7 @@ class CallbackThread:
     def _call(self, callback: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         try:
             result = callback(*arguments)
-            if inspect.iscoroutine(result):
-                result.close()
-                _log.error(
-                    "callback %r returned a coroutine that nobody awaits; use quorate.aio, or pass a plain function",
-                    callback,
-                )
+            if not asyncio.isfuture(result):  # a task runs without being awaited
+                refuse_unfinished(result)
         except Exception:
             _log.exception("a callback raised an exception when called with %r", arguments)

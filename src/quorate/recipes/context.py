@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, final
 
 from quorate.client.backend import Backend
-from quorate.client.callbacks import CallbackThread
+from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread
@@ -180,13 +180,14 @@ class TaskRunner:
     def _call(self, callback: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         try:
             result = callback(*arguments)
+            if inspect.isawaitable(result):
+                task = asyncio.ensure_future(await_fully(result))
+                self._tasks.add(task)
+                task.add_done_callback(self._ended)
+            else:
+                refuse_unfinished(result)
         except Exception:
             _log.exception("a callback raised")
-            return
-        if inspect.isawaitable(result):
-            task = asyncio.ensure_future(result)
-            self._tasks.add(task)
-            task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)

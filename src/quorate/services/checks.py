@@ -6,6 +6,8 @@ TCP checks connect only to the address that this process has registered.
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import inspect
 import math
 import socket
@@ -13,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate.client.callbacks import await_fully, refuse_unfinished
 from quorate.engine.imports import lazy_import
 from quorate.errors import InvalidArgument
 from quorate.mapping.spawner import Spawner
@@ -93,8 +96,10 @@ class TCPCheck(Check):
 
 @dataclass(frozen=True)
 class CallCheck(Check):
-    """Passes if ``function()`` returns anything but False and does not raise. With asyncio it may be a coroutine
-    function."""
+    """Passes if ``function()`` returns anything but False and does not raise.
+
+    With asyncio, an awaitable result is awaited in the event loop. With threads, such a result fails the check.
+    """
 
     function: Callable[[], Any]
 
@@ -184,8 +189,16 @@ class CheckMonitor:
     def _start(self) -> None:
         self._is_late = False
         self._results = results = []
+        loop = None if self._spawner.may_block else asyncio.get_running_loop()
 
         def done(result: Any) -> None:
+            try:
+                if loop is not None and inspect.isawaitable(result):  # as from `lambda: ping()`, which ran in a thread
+                    loop.call_soon_threadsafe(self._spawner.call, functools.partial(await_fully, result), done)
+                    return
+                refuse_unfinished(result)
+            except (TypeError, RuntimeError) as error:  # RuntimeError: the event loop is closed
+                result = error
             results.append(result)
             self._wake()
 

@@ -17,6 +17,7 @@ from quorate.app.hosting.turns import Facilities, Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.state.view import StateView
+from quorate.client.callbacks import refuse_unfinished
 from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
 
 __all__ = ["Activation"]
@@ -80,7 +81,7 @@ class Activation(Turns):
         self.activating = None
 
     def _initialize(self, hook: Work, component: Component[Any], state: StateView) -> Awaitable[None]:
-        component.__init__()  # type: ignore[misc]
+        refuse_unfinished(component.__init__(), "move the code to on_activate")  # type: ignore[misc]
         self.facilities.problems.remove(self.owned, self.key, "__init__")
         hook.name, self._needs_hook = "on_activate", True
         return component.on_activate()

@@ -104,6 +104,10 @@ class Cast(Incoming):
         self.limit = call.seconds if self.limit is None else self.limit  # the caller's version may declare a cast
         self._not_run = not_run
 
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """See :class:`Invocation`. Nobody would notice a result that still has to be awaited."""
+        return resolve(Incoming.run(self, component, state))
+
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`."""
         if error is not None and not self.is_started:

@@ -97,7 +97,7 @@ class Invocation(Context):
 
     def around(self, proceed: Proceed) -> Awaitable[Any]:
         """Run the user's code inside the app's middleware."""
-        return proceed() if self.info is None else self.runtime.extensions.around(self.info, proceed)
+        return proceed() if self.info is None else resolve(self.runtime.extensions.around(self.info, proceed))
 
 
 @final

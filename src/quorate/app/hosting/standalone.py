@@ -7,6 +7,7 @@ import time
 
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.extensions import CallInfo, Proceed
+from quorate.app.model.functions import resolve
 from quorate.app.model.headers import current_headers
 from quorate.errors import CallFailed
 
@@ -28,7 +29,7 @@ async def run_standalone(
         current_headers.set(None if call is None else dict(call.headers))
         observers, failure = [] if call is None else extensions.observe(call), None
         try:
-            await (function() if call is None else extensions.around(call, function))
+            await resolve(function() if call is None else extensions.around(call, function))
         except BaseException as error:
             if is_abandoned:
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")

@@ -71,5 +71,5 @@ class Topics:
             self._unhandled -= 1
 
 
-async def _call(method: Method, message: Publish, resources: dict[str, object]) -> None:
-    await method.function(*method.decode_arguments(message.value), **resources)
+async def _call(method: Method, message: Publish, resources: dict[str, object]) -> object:
+    return await method.function(*method.decode_arguments(message.value), **resources)
