@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, final
 from quorate.app.calling.reference import Reference
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
+from quorate.client.thread_loops import new_event_loop, run_forever
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["SyncRunning"]
@@ -98,8 +99,8 @@ class _Connection:
 
     def __init__(self, running: Running) -> None:
         self.running = running
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="quorate.app", daemon=True)
+        self._loop = new_event_loop()
+        self._thread = threading.Thread(target=run_forever, args=[self._loop], name="quorate.app", daemon=True)
         self._submitting = threading.Lock()
         """Keeps a call from reaching the loop after it has stopped, where its thread would wait forever."""
         self._is_stopping = False

@@ -1,0 +1,97 @@
+"""Event loops that run in a background thread of a program, also if gevent has made that thread a greenlet.
+
+asyncio keeps the running loop per native thread, which all greenlets share. They would all seem to run inside the loop:
+Django would refuse their queries, and ``asyncio.run()`` would refuse to start. A native thread is no way out, because
+gevent's sockets and greenlets belong to the thread that made them. So the running loop is swapped at each switch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import selectors
+import sys
+from typing import Any, Final, final
+
+from quorate.client.greenlets import is_patched
+
+__all__ = ["new_event_loop", "run_forever"]
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return a loop for :func:`run_forever`."""
+    if not is_patched():
+        return asyncio.new_event_loop()
+    # Other kinds of loops, such as that of uvloop, wait natively, which would block all greenlets.
+    selector, process = selectors.DefaultSelector(), os.getpid()
+    select = selector.select
+
+    def select_in_parent(timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        events = select(timeout) if os.getpid() == process else []
+        while (
+            os.getpid() != process
+        ):  # unlike a thread, a greenlet survives a fork, and would read its parent's answers
+            sys.modules["gevent"].get_hub().switch()
+        return events
+
+    selector.select = select_in_parent  # type: ignore[method-assign]
+    return asyncio.SelectorEventLoop(selector)
+
+
+def run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    """Run a loop until it is stopped. It is the running loop only for the current thread or greenlet."""
+    if not is_patched():
+        loop.run_forever()
+        return
+    greenlet = sys.modules["greenlet"]
+    hub, current = sys.modules["gevent"].get_hub(), greenlet.getcurrent()
+    swapper = _swappers.get(hub)
+    if swapper is None:
+        swapper = _swappers[hub] = _Swapper()
+        swapper.previous = greenlet.settrace(swapper.switched)
+    swapper.begin(current)
+    try:
+        loop.run_forever()
+    finally:
+        swapper.end(current)
+        if not swapper.loops and greenlet.gettrace() == swapper.switched:  # otherwise a later tracer calls this one
+            greenlet.settrace(swapper.previous)
+            del _swappers[hub]
+
+
+@final
+class _Swapper:
+    """Gives some greenlets of one native thread a running loop of their own."""
+
+    def __init__(self) -> None:
+        self.previous: Any = None
+        """The tracer that this one has replaced, such as that of gevent's monitor."""
+        self.loops: Final[dict[Any, asyncio.AbstractEventLoop | None]] = {}
+        self._shared: asyncio.AbstractEventLoop | None = None
+        """The running loop of all other greenlets, while one of these runs."""
+
+    def begin(self, greenlet: Any) -> None:
+        self.loops[greenlet] = None
+        self._enter(greenlet)
+
+    def end(self, greenlet: Any) -> None:
+        del self.loops[greenlet]
+        asyncio._set_running_loop(self._shared)
+
+    def _enter(self, greenlet: Any) -> None:
+        self._shared = asyncio._get_running_loop()
+        asyncio._set_running_loop(self.loops[greenlet])
+
+    def switched(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        origin, target = greenlets
+        if origin in self.loops:
+            self.loops[origin] = asyncio._get_running_loop()
+            asyncio._set_running_loop(self._shared)
+        if target in self.loops:
+            self._enter(target)
+        if self.previous is not None:
+            self.previous(event, greenlets)
+
+
+_swappers: Final[dict[Any, _Swapper]] = {}
+"""By hub. gevent has one hub for each native thread, and greenlet one tracer."""
