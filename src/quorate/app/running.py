@@ -101,7 +101,8 @@ class Running:
         self.process: Final = os.getpid()
         self.clock = Clock()
         self.lifespans = app.lifespans
-        """A test may replace the clock and the lifespans before it enters."""
+        self.used: dict[Any, None] | None = None
+        """A test may replace these three before it enters. See :class:`Facilities` for ``used``."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns the replacement of this object in the child of a fork."""
         self._is_entered = False
@@ -205,7 +206,7 @@ class Running:
             await guard.require("store=")
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
-        facilities = Facilities(self.runtime, tasks, self.deadlines, problems)
+        facilities = Facilities(self.runtime, tasks, self.deadlines, problems, used=self.used)
         storage = Storage(self.store, self.clock, guard.require)
         self.host = host = Host(definitions, facilities, storage, self.watcher, self.caller, self.provide)
         if self.app.jobs:
@@ -223,7 +224,7 @@ class Running:
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
         accept = functools.partial(RemoteDispatcher, host, topics, watchdog)
-        server = Server(self.app.name, secret, accept, peers.encryption)
+        self.server = server = Server(self.app.name, secret, accept, peers.encryption)
         listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
         address = await server.start(listen)
         stack.push_async_callback(server.stop)

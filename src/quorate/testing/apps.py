@@ -1,17 +1,19 @@
 """Runs an app in the process of a test, with a clock that the test advances.
 
-The worker, its calls and its commits are the real ones, over a cluster of one node in memory.
+The workers, their calls and their commits are the real ones, over a cluster of one node in memory.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import functools
 import heapq
 import itertools
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, final
@@ -21,9 +23,11 @@ from quorate.app import App, Component, Running
 from quorate.app.calling.reference import Reference
 from quorate.app.hosting.activation import Activation
 from quorate.app.hosting.host import Host
-from quorate.app.model.clock import Alarm, Clock, Duration, to_seconds
+from quorate.app.model.clock import Alarm, Clock, Duration, to_seconds, use_outside
 from quorate.app.model.resources import Provided
-from quorate.errors import InvalidArgument, RequestTimeout
+from quorate.app.state.store import StateStore
+from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
+from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
 
 __all__ = ["AppRig", "ManualClock", "run_app"]
 
@@ -47,6 +51,8 @@ class _Alarm:
 @final
 class ManualClock(Clock):
     """The clock of reminders, timers, messages, jobs and ``q.now()`` in a test. Only the test moves it."""
+
+    can_jump = False
 
     def __init__(self, start: float, settle: Callable[[], Awaitable[None]]) -> None:
         self._now = start
@@ -84,66 +90,120 @@ class ManualClock(Clock):
 class AppRig:
     """An app under test, made by :func:`run_app`. ``clock`` is its :class:`ManualClock`.
 
-    ``running`` is its worker, and ``client`` a client of its cluster.
+    ``workers`` are its live workers, ``running`` is the newest of them, and ``client`` a client of its cluster.
+    ``store`` is the store that the workers were given.
     """
 
-    def __init__(self, client: aio.Client, running: Running, start: float) -> None:
+    running: Running
+
+    def __init__(
+        self,
+        client: aio.Client,
+        outside: Running | None,
+        store: str | StateStore,
+        run: Callable[..., Running],
+        start: float,
+    ) -> None:
         self.client: Final = client
-        self.running: Final = running
+        self.store: Final = store
+        self.workers: Final[list[Running]] = []
         self.clock: Final = ManualClock(start, self.settle)
-        running.clock = self.clock
+        self._outside = outside
+        """With ``workers=``, this makes the calls of the test, so that they and their references outlive any worker."""
+        self._run = run
+        self._numbers = itertools.count(1)
+        self._used: dict[Activation, None] = {}
+        """The keys that may be busy. Workers and alarms add them, and they are removed when they are found idle."""
+        self._streaming: dict[Activation, None] = {}
+        """The keys with open streams. The end of a stream is a use of its key."""
+        self._has_worked = False
         self._uses: weakref.WeakKeyDictionary[Activation, tuple[float, float]] = weakref.WeakKeyDictionary()
         """The last use of each key, by the system's clock and by the test's."""
+        self._has_alarm: weakref.WeakSet[Activation] = weakref.WeakSet()
 
     @property
-    def _host(self) -> Host:
-        assert self.running.host is not None, "the worker has started"
-        return self.running.host
+    def _callers(self) -> list[Running]:
+        return self.workers if self._outside is None else [self._outside, *self.workers]
+
+    # Waiting
 
     async def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
         """Wait until all calls, casts, messages, broadcasts, due reminders and due jobs have ended. Streams stay open.
 
         Raises RequestTimeout after ``timeout`` in real time.
         """
-        deadline, quiet = time.monotonic() + to_seconds(timeout, "timeout"), 0
+        deadline = time.monotonic() + to_seconds(timeout, "timeout")
+        while True:
+            await self._wait_until_quiet(deadline)
+            self._has_worked = False
+            await flush_connections(self._callers)  # a cast may still be on its way
+            if not (self._find_work() or self._has_worked):
+                return
+            if time.monotonic() > deadline:
+                raise _unsettled("a chain of calls")
+
+    async def _wait_until_quiet(self, deadline: float) -> None:
+        quiet = 0
         for turn in itertools.count():
             work = self._find_work()
             quiet = 0 if work else quiet + 1
             if quiet == QUIET_TURNS:
                 return
             if work and time.monotonic() > deadline:
-                raise RequestTimeout(
-                    f"the app has not settled, because {work} is still busy: let it end first; asyncio.sleep() does "
-                    "not follow the test's clock"
-                )
+                raise _unsettled(work)
             await asyncio.sleep(0.001 if work and turn > BUSY_TURNS else 0)
 
     def _find_work(self) -> object:
-        host, scheduler = self._host, self.running.scheduler
-        if not host.courier.is_idle:
-            return "a reminder or a message"
-        if scheduler is not None and not scheduler.is_idle:
-            return "a job"
-        if not self.running.topics.is_idle:
-            return "a subscription"
-        if not (host._ending or any(host.active.values())):
-            return None
-        for activation in host.activations():
-            self._passivate(activation)
-            if activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
-                return activation
-        return None
+        for activation in [activation for activation in self._streaming if not activation._streams]:
+            self._used[activation] = self._streaming.pop(activation)
+        while self._used:
+            self._has_worked, activation = True, next(reversed(self._used))
+            if (host := self._host_of(activation)) is not None:
+                if activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
+                    return activation
+                self._passivate(host, activation)
+                if activation._streams:
+                    self._streaming[activation] = None
+            del self._used[activation]
+        return next(filter(None, map(find_work, self._callers)), None)
 
-    def _passivate(self, activation: Activation) -> None:
+    def _host_of(self, activation: Activation) -> Host | None:
+        """Return the host of an instance, or None if the instance has ended or its worker is dead."""
+        if activation.owned.activations.get(activation.key) is not activation:
+            return None
+        hosts = (worker.host for worker in self.workers if worker.host is not None)
+        return next((host for host in hosts if host.facilities is activation.facilities), None)
+
+    def _passivate(self, host: Host, activation: Activation) -> None:
         """Deactivate a key that has been idle by the test's clock, so that its timers end as they do in production."""
         definition, now = activation.owned.definition, self.clock.now()
+        if definition.is_always_active:
+            return
         used_at, since = self._uses.get(activation, (None, now))
         if used_at != activation.used_at:
-            self._uses[activation] = activation.used_at, now
-            if since != now or used_at is None:
-                self.clock.call_later(definition.passivate, lambda: None)  # the clock stops there, and settles
-        elif now >= since + definition.passivate and not (definition.is_always_active or activation.is_busy):
-            self._host._deactivate(activation, "idle")
+            _, since = self._uses[activation] = activation.used_at, now
+        elif now >= since + definition.passivate and not activation.is_busy:
+            host._deactivate(activation, "idle")
+            return
+        if activation not in self._has_alarm:
+            self._has_alarm.add(activation)
+            seconds = max(since + definition.passivate - now, 0.0) or definition.passivate
+            self.clock.call_later(seconds, functools.partial(self._check_again, weakref.ref(activation)))
+
+    def _check_again(self, reference: weakref.ref[Activation]) -> None:
+        if (activation := reference()) is not None:
+            self._has_alarm.discard(activation)
+            self._used[activation] = None
+
+    # Faults
+
+    def worker_of(self, component: Component[Any]) -> Running:
+        """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``. Raises Unreachable if none does."""
+        reference = _reference_of(component)
+        for worker in self.workers:
+            if worker.host is not None and (reference.definition.name, reference.slot) in worker.host.owned:
+                return worker
+        raise Unreachable(f"no worker owns {reference!r}: start one with `await rig.start_worker()`")
 
     async def crash(self, component: Component[Any]) -> None:
         """Discard an instance as the death of its worker would: ``await rig.crash(Cart.at("anna"))``.
@@ -151,30 +211,90 @@ class AppRig:
         Its running call is interrupted, and ``on_deactivate`` is not called. The next call or reminder activates the
         key from its stored state; a singleton or a daemon is activated at once.
         """
-        reference: object = component
-        if not isinstance(reference, Reference):
-            raise InvalidArgument(f"cannot crash {component!r}: expected a reference, such as Cart.at('anna')")
-        owned = self._host.owned.get((reference.definition.name, reference.slot))
-        if owned is None or reference.key not in owned.activations:
-            return
-        activation = owned.activations[reference.key]
-        self._host._deactivate(activation, "lost")
-        activation._needs_hook, activation.state.refusal = False, activation.moved()
-        activation.interrupt(activation.moved())
-        await asyncio.wait([activation.ending])
-        if owned.definition.is_always_active:
-            self._host._keep_active(owned)
+        reference = _reference_of(component)
+        for host in [worker.host for worker in self.workers if worker.host is not None]:
+            owned = host.owned.get((reference.definition.name, reference.slot))
+            if owned is None or reference.key not in owned.activations:
+                continue
+            activation = owned.activations[reference.key]
+            host._deactivate(activation, "lost")
+            activation._needs_hook, activation.state.refusal = False, activation.moved()
+            activation.interrupt(activation.moved())
+            await asyncio.wait([activation.ending])
+            if owned.definition.is_always_active:
+                host._keep_active(owned)
 
-    async def _wait_for_slots(self) -> None:
-        slots = sum(definition.declaration.slots for definition in self.running.app.definitions.values())
-        watcher = self.running.watcher
-        while min(len(self._host.owned), sum(map(len, watcher.table.claims.values()))) < slots:
-            await watcher.change(0.01)
+    async def kill(self, worker: Running) -> None:
+        """End a worker as SIGKILL would, and wait until the others have its slots: ``await rig.kill(rig.workers[0])``.
+
+        Its connections break, its calls and jobs are interrupted, its waiting casts are lost, and ``on_deactivate`` is
+        not called. Its lifespans still end, because the process lives on.
+        """
+        if self._outside is None:
+            raise ConfigError("cannot kill the worker that makes the test's calls: pass workers=1 or more to run_app()")
+        if worker not in self.workers:
+            raise InvalidArgument(f"cannot kill {worker!r}: expected one of rig.workers, such as rig.worker_of(key)")
+        self.workers.remove(worker)
+        self.running = self.workers[-1] if self.workers else self._outside
+        await kill_worker(worker)
+        await self._wait_for_placement()
+
+    async def start_worker(self) -> Running:
+        """Start another worker on a node of its own, and return it when it has its share of the slots."""
+        worker = await self._start_worker()
+        await self._wait_for_placement()
+        return worker
+
+    async def _start_worker(self) -> Running:
+        name = "test" if (number := next(self._numbers)) == 1 else f"test-{number}"
+        worker = self._run(name=name, node=name)
+        worker.clock, worker.used = self.clock, self._used
+        self.workers.append(worker)  # before it starts, because its first keys may be active by then
+        try:
+            await worker.__aenter__()
+        except BaseException:
+            self.workers.remove(worker)
+            raise
+        if self._outside is not None:  # only code outside of components and jobs uses this attribute
+            worker.runtime = dataclasses.replace(worker.runtime, reference=self._outside.caller.reference)
+        self.running = worker
+        return worker
+
+    async def _wait_for_placement(self) -> None:
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while not is_placed(self.workers, self._callers[0]):
+            if time.monotonic() > deadline:
+                raise _unsettled("the placement of slots")
+            await self._callers[0].watcher.change(0.005)
+
+    async def _stop_workers(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            for worker in self.workers:
+                stack.push_async_exit(worker)
+
+
+def _unsettled(work: object) -> RequestTimeout:
+    return RequestTimeout(
+        f"the app has not settled, because {work} is still busy: let it end first; asyncio.sleep() does not follow the "
+        "test's clock"
+    )
+
+
+def _reference_of(component: object) -> Reference:
+    if not isinstance(component, Reference):
+        raise InvalidArgument(f"invalid key {component!r}: expected a reference, such as Cart.at('anna')")
+    return component
 
 
 @contextlib.asynccontextmanager
 async def run_app(
-    app: App, *, provide: Provided | None = None, lifespan: bool | None = None, start: datetime | None = None
+    app: App,
+    *,
+    provide: Provided | None = None,
+    lifespan: bool | None = None,
+    start: datetime | None = None,
+    store: str | StateStore = "cluster",
+    workers: int | None = None,
 ) -> AsyncIterator[AppRig]:
     """Run an app with empty state: ``async with run_app(app, provide={"pool": fake}) as rig``.
 
@@ -182,19 +302,37 @@ async def run_app(
     * ``lifespan``: whether the app's lifespans run. By default they do only without ``provide``, so that a test with
       fakes opens no real connection. Provided resources take precedence.
     * ``start``: the first time of the clock, with a time zone. By default the present.
+    * ``store``: as for ``app.run()``, but QUORATE_APP_STORE is ignored, because it may name a real database. In
+      PostgreSQL the app gets a new schema, whichever the URL names, and that schema is dropped at the end.
+    * ``workers``: how many workers start, each on a node of its own. The test then calls them over sockets, and can
+      kill them. By default there is one worker, and the test's calls start inside it.
     """
     if start is not None and (not isinstance(start, datetime) or start.tzinfo is None):
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")
+    if workers is not None and (isinstance(workers, bool) or not isinstance(workers, int) or workers < 1):
+        raise InvalidArgument(f"invalid workers={workers!r}: expected a number of workers, at least 1")
     labels = sorted({label for definition in app.definitions.values() for label in definition.where})
-    async with aio.local() as client:
-        # The long session survives a breakpoint. The store is named, because QUORATE_APP_STORE may be a real database.
-        running = app.run(
-            client, name="test", node="test", labels=labels, provide=provide or (), ttl=3600.0, store="cluster"
-        )
+    resources = list(provide) if isinstance(provide, Iterator) else provide or ()  # each worker reads them
+
+    def run(*, name: str, node: str) -> Running:
+        # The long session survives a breakpoint.
+        worker = app.run(client, name=name, node=node, labels=labels, provide=resources, ttl=3600.0, store=own_store)
         if not (provide is None if lifespan is None else lifespan):
-            running.lifespans = []
-        rig = AppRig(client, running, float(int(time.time())) if start is None else start.timestamp())
-        async with running:
-            await asyncio.wait_for(rig._wait_for_slots(), SETTLE_SECONDS)
-            await rig.settle()
-            yield rig
+            worker.lifespans = []
+        return worker
+
+    async with (
+        empty_store(store) as own_store,
+        aio.local() as client,
+        contextlib.nullcontext() if workers is None else app.connect(client) as outside,
+    ):
+        rig = AppRig(client, outside, own_store, run, float(int(time.time())) if start is None else start.timestamp())
+        with use_outside(rig.clock):
+            try:
+                for _ in range(workers or 1):
+                    await rig._start_worker()
+                await rig._wait_for_placement()
+                await rig.settle()
+                yield rig
+            finally:
+                await rig._stop_workers()

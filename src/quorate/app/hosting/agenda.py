@@ -130,7 +130,8 @@ class Agenda:
         elif at < self._alarm_at:
             if self._alarm is not None:
                 self._alarm.cancel()
-            self._alarm_at, self._alarm = at, self._clock.call_later(min(at - now, POLL_SECONDS), self._wake_up)
+            seconds = min(at - now, POLL_SECONDS) if self._clock.can_jump else at - now
+            self._alarm_at, self._alarm = at, self._clock.call_later(seconds, self._wake_up)
 
     def _wake_up(self) -> None:
         self._alarm, self._alarm_at = None, math.inf

@@ -64,6 +64,8 @@ class Facilities:
     deadlines: Deadlines
     problems: Problems
     capacity: Capacity = field(default_factory=Capacity)
+    used: dict[Any, None] | None = None
+    """In a test, the instances that were created or invoked. Only these can be busy, so it need not check the rest."""
 
 
 class Turns:
@@ -101,6 +103,8 @@ class Turns:
         self._idle: asyncio.Event | None = None
         self._chain = (state.key.shown,)
         self._extensions = state.definition.extensions
+        if facilities.used is not None:
+            facilities.used[self] = None
 
     def __repr__(self) -> str:
         return self._chain[0]
@@ -133,6 +137,8 @@ class Turns:
 
         Raises Overloaded if it cannot finish in time, or if too many wait.
         """
+        if self.facilities.used is not None:
+            self.facilities.used[self] = None
         line = invocation.line
         is_prompt = (
             self.is_open

@@ -56,10 +56,15 @@ class Scheduler:
         return msgspec.structs.replace(self._definition.offer(), jobs=timings)
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether nothing happens until the next alarm. A test's clock may be about to run that alarm."""
+        is_busy = any(runner.tasks for runner in self.runners.values())
+        return not (is_busy or self._stepping or self._changed.is_set())
+
+    @property
     def is_idle(self) -> bool:
         """Whether nothing runs or is due in the slots of this worker, and the alarm for the next time is set."""
-        is_busy = any(runner.tasks or runner.is_due for runner in self.runners.values())
-        return not (is_busy or self._stepping or self._changed.is_set())
+        return self.is_waiting and not any(runner.is_due for runner in self.runners.values())
 
     def close(self) -> None:
         """Start no more steps."""

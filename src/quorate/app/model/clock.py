@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Final, Protocol, TypeAlias
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["Alarm", "Clock", "Duration", "to_seconds"]
+__all__ = ["Alarm", "Clock", "Duration", "outside_clock", "to_seconds", "use_outside"]
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a ``timedelta``."""
@@ -43,6 +45,9 @@ class Alarm(Protocol):
 class Clock:
     """The system's clock. Tests replace it with one that they can advance."""
 
+    can_jump = True
+    """Whether the time may be set without any alarm noticing, so that long waits have to read it again."""
+
     def now(self) -> float:
         """Return the seconds since 1970."""
         return time.time()
@@ -50,3 +55,26 @@ class Clock:
     def call_later(self, seconds: float, function: Callable[[], object]) -> Alarm:
         """Have the event loop call a function after some time."""
         return asyncio.get_running_loop().call_later(seconds, function)
+
+
+_test_clocks: Final[list[Clock]] = []
+_own_test_clock: Final[ContextVar[Clock | None]] = ContextVar("quorate.app clock", default=None)
+
+
+def outside_clock() -> Clock:
+    """Return the clock for code outside of components and jobs: that of a running test, or else the system's."""
+    clocks, own = _test_clocks.copy(), _own_test_clock.get()
+    if own is not None and own in clocks:
+        return own
+    return clocks[-1] if clocks else Clock()  # a fixture may have started the app in another context than the test's
+
+
+@contextlib.contextmanager
+def use_outside(clock: Clock) -> Iterator[None]:
+    """Let :func:`outside_clock` return a test's clock during a block."""
+    _own_test_clock.set(clock)
+    _test_clocks.append(clock)
+    try:
+        yield
+    finally:
+        _test_clocks.remove(clock)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from datetime import datetime, timezone
 from typing import Any, TypeVar
 
-from quorate.app.model.clock import Clock
+from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import current
 from quorate.errors import ConfigError
 
@@ -55,9 +55,9 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
 
 
 def now() -> datetime:
-    """Return the current time in UTC. In a component or a job it follows the app's clock, which a test can advance."""
+    """Return the current time in UTC. While a test runs the app, this is the time of the test's clock."""
     context = current.get()
-    return datetime.fromtimestamp((Clock() if context is None else context.runtime.clock).now(), timezone.utc)
+    return datetime.fromtimestamp((outside_clock() if context is None else context.runtime.clock).now(), timezone.utc)
 
 
 def wait(call: Coroutine[Any, Any, T], /) -> T:

@@ -1,0 +1,117 @@
+"""What :mod:`quorate.testing.apps` does with the insides of workers that run in the test's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+from quorate.app import Running
+from quorate.app.placement.plan import next_plan
+from quorate.app.state.binding import CLUSTER
+from quorate.app.state.store import StateStore
+from quorate.app.transport.wire import PING, Call
+from quorate.errors import QuorateError
+
+__all__ = ["empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
+
+PING_SECONDS: Final = 30.0
+
+
+@contextlib.asynccontextmanager
+async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | StateStore]:
+    """Yield the store for one test. A database gets a temporary schema, so that no existing data is touched."""
+    if not isinstance(store, str) or store.strip().lower() in ("", CLUSTER):
+        yield CLUSTER if store is None else store
+        return
+    from quorate.app.state.postgres.database import Database
+    from quorate.app.state.postgres.url import parse_url
+
+    url = f"{store.strip()}{'&' if '?' in store else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
+    with contextlib.closing(Database(parse_url(url))) as database:
+        await database.fetch("SELECT 1")  # otherwise the failure to drop the schema would hide that of the start
+        try:
+            yield url
+        finally:
+            with contextlib.suppress(QuorateError):  # the test may have stopped the server
+                await database.fetch("DROP SCHEMA IF EXISTS {schema} CASCADE")
+
+
+def find_work(running: Running) -> str:
+    """Return what keeps a worker busy besides the invocations of its keys, or an empty text."""
+    host, scheduler = running.host, running.scheduler
+    if running.caller._peers._opening:
+        return "a new connection"
+    if host is None:
+        return ""
+    if not host.courier.is_idle:
+        return "a reminder or a message"
+    if scheduler is not None and not scheduler.is_waiting:
+        return "a job"
+    if not running.topics.is_idle:
+        return "a subscription"
+    if host._ending:
+        return "a deactivation"
+    return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""
+
+
+async def flush_connections(callers: Sequence[Running]) -> None:
+    """Wait until the workers have received all that was sent to them. A ping does not overtake earlier casts."""
+    deadline, answers = asyncio.get_running_loop().time() + PING_SECONDS, []
+    for caller in callers:
+        for peer in caller.caller._peers._peers.values():
+            with contextlib.suppress(QuorateError):  # the connection has ended, or its worker is busy reading
+                answers.append(peer.ask(Call(0, PING, b"", 0, 0, 0.0, b""), deadline))
+    for answer in answers:
+        await answer
+
+
+def is_placed(workers: Sequence[Running], caller: Running) -> bool:
+    """Return whether each slot is with its planned worker, and all callers know that."""
+    table, hosts = caller.watcher.table, {worker.name: worker.host for worker in workers if worker.host is not None}
+    if table.workers.keys() != hosts.keys() or any(other.watcher.table.claims != table.claims for other in workers):
+        return False
+    for name, definition in caller.app.definitions.items() if workers else ():
+        declaration, claims, candidates = definition.declaration, table.claims.get(name, {}), table.candidates(name)
+        plan = table.plans.get(name)
+        if declaration.kind not in ("sharded", "singleton"):
+            if {claim.worker for claim in claims.values()} != {worker.name for worker in candidates}:
+                return False
+        elif len(claims) < declaration.slots or next_plan(name, declaration.slots, plan, candidates) is not plan:
+            return False
+        for slot, claim in claims.items():
+            owned = hosts[claim.worker].owned.get((name, slot)) if claim.worker in hosts else None
+            if owned is None or owned.closing or owned.epoch != claim.epoch:
+                return False
+            if plan is not None and isinstance(slot, int) and plan.owner(slot) != claim.worker:
+                if not owned.running_jobs:  # a slot stays until its jobs have ended
+                    return False
+    return True
+
+
+async def kill_worker(worker: Running) -> None:
+    """End a worker without a goodbye, a hand-over or a hook. Nothing is awaited until it can have no more effect."""
+    host, membership = worker.host, worker.membership
+    assert host is not None and membership is not None, "the worker has started"
+    worker.caller.end(f"the worker {worker.name} was killed")
+    for connection in (*worker.server._connections, *worker.caller._peers._connections):
+        connection.open = False
+        if connection._transport is not None:
+            connection._transport.abort()
+    for task in (membership._task, *membership._tasks):
+        if task is not None:
+            task.cancel()
+    session, membership._session = membership._session, None
+    host.is_alive = lambda: False
+    for activation in host.activations():
+        activation._needs_hook = False
+        activation.take_waiting()
+    host._parked.clear()
+    host.drop_all()
+    try:
+        if session is not None:
+            await session.close()  # as the cluster does when a process on its machine dies
+    finally:
+        await worker.__aexit__(None, None, None)
