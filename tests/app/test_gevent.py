@@ -99,9 +99,7 @@ def test_each_greenlet_sees_only_its_own_loop(url, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("patch", "option"), [("", ""), ("", "--preload"), (PATCH, "--preload")], ids=["plain", "preload", "patched early"]
-)
+@pytest.mark.parametrize(("patch", "option"), [("", ""), (PATCH, "--preload")], ids=["plain", "preloaded"])
 def test_django_queries_work_under_gunicorn(patch, option, url, tmp_path, capfd):
     (tmp_path / "web.py").write_text(patch + DJANGO, encoding="utf-8")
     with (

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta, timezone
 
@@ -9,7 +10,7 @@ import pytest
 
 import quorate.app as q
 from app.event_loop import in_event_loop
-from quorate import ConfigError, InvalidArgument, RequestTimeout
+from quorate import ConfigError, InvalidArgument, QuorateError, RequestTimeout
 from quorate.testing import run_app
 
 START = datetime(2030, 1, 1, tzinfo=timezone.utc)
@@ -281,3 +282,36 @@ async def test_key_is_idle_only_after_its_stream_has_ended():
         assert log == []
         await rig.clock.advance(timedelta(minutes=1))
         assert log == ["idle"]
+
+
+@in_event_loop
+async def test_thread_of_a_killed_worker_can_neither_write_nor_call():
+    app, log, is_killed = q.App("zombie"), [], threading.Event()
+
+    @app.sharded(slots=2)
+    class Slow(q.Component[str]):
+        @q.call
+        def work(self) -> None:
+            log.append("started")
+            is_killed.wait(60)
+            for effect in self.state.put(1), Slow.at("other").stored():
+                try:
+                    log.append(q.wait(effect))
+                except QuorateError:  # noqa: PERF203
+                    log.append("refused")
+
+        @q.read
+        async def stored(self) -> int:
+            return await self.state.get(int, default=0)
+
+    async with run_app(app, workers=2) as rig:
+        call = asyncio.ensure_future(Slow.at("a", timeout=60).work())
+        while not log:
+            await asyncio.sleep(0.001)
+        await rig.kill(rig.worker_of(Slow.at("a")))
+        is_killed.set()
+        with pytest.raises(QuorateError, match="may have happened"):
+            await call
+        while len(log) < 3:
+            await asyncio.sleep(0.001)
+        assert (log, await Slow.at("a").stored()) == (["started", "refused", "refused"], 0)

@@ -28,9 +28,8 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
     def select_in_parent(timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         events = select(timeout) if os.getpid() == process else []
-        while (
-            os.getpid() != process
-        ):  # unlike a thread, a greenlet survives a fork, and would read its parent's answers
+        # Unlike a thread, a greenlet survives a fork, and would read the answers that are meant for the parent.
+        while os.getpid() != process:
             sys.modules["gevent"].get_hub().switch()
         return events
 

@@ -85,16 +85,17 @@ def is_placed(workers: Sequence[Running], caller: Running) -> bool:
             owned = hosts[claim.worker].owned.get((name, slot)) if claim.worker in hosts else None
             if owned is None or owned.closing or owned.epoch != claim.epoch:
                 return False
-            if plan is not None and isinstance(slot, int) and plan.owner(slot) != claim.worker:
-                if not owned.running_jobs:  # a slot stays until its jobs have ended
-                    return False
+            is_misplaced = plan is not None and isinstance(slot, int) and plan.owner(slot) != claim.worker
+            if is_misplaced and not owned.running_jobs:  # a slot stays until its jobs have ended
+                return False
     return True
 
 
 async def kill_worker(worker: Running) -> None:
     """End a worker without a goodbye, a hand-over or a hook. Nothing is awaited until it can have no more effect."""
     host, membership = worker.host, worker.membership
-    assert host is not None and membership is not None, "the worker has started"
+    assert host is not None, "the worker has started"
+    assert membership is not None, "the worker has joined"
     worker.caller.end(f"the worker {worker.name} was killed")
     for connection in (*worker.server._connections, *worker.caller._peers._connections):
         connection.open = False
