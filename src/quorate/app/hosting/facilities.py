@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from quorate.app.hosting.capacity import Capacity
 from quorate.app.hosting.problems import Problems
@@ -22,3 +23,5 @@ class Facilities:
     deadlines: Deadlines
     problems: Problems
     capacity: Capacity = field(default_factory=Capacity)
+    used: dict[Any, None] | None = None
+    """In a test, the instances that were created or invoked. Only these can be busy, so it need not check the rest."""
