@@ -46,7 +46,7 @@ async def test_failing_activations_count_until_they_are_old(patient, monkeypatch
             with pytest.raises(CallFailed):
                 await patient.ward(key).visit()
         [text] = texts(await health_with(client, "calls_failing"))
-        assert text.startswith("100% of the calls to Ward fail on w1: Ward 'c' could not be activated")
+        assert text.startswith("100% of the recent calls to Ward failed on w1: Ward 'c' could not be activated")
         await eventually(lambda: value(patient.scrape(), "quorate_app_health", status="needs_attention"))
         assert value(patient.scrape(), "quorate_app_failing_ratio", component="Ward") == 1
         assert value(patient.scrape(), "quorate_app_events_total", event="activation_failed") == 3
@@ -254,7 +254,7 @@ def test_one_broken_worker_is_not_hidden_by_the_calls_of_others():
         "bad": verdict.Report(is_store_up=True, calls={"Ward": verdict.Calls(4, 3, "OSError")}),
     }
     assert [reason.text for reason in verdict.judge(table, reports).reasons] == [
-        "75% of the calls to Ward fail on bad: OSError"
+        "75% of the recent calls to Ward failed on bad: OSError"
     ]
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import quorate.app as q
 from app.rig import PATIENCE, Counter, Gate, rigged, until
-from quorate import Overloaded, RequestTimeout
+from quorate import NoQuorum, Overloaded, RequestTimeout, Unreachable
 from quorate.app.calling import caller
 from quorate.app.hosting import activation, admission, capacity, dispatcher, host, key_queue, turns, watchdog
 from quorate.app.hosting.admission import Durations, Flood
@@ -399,6 +399,24 @@ async def test_time_that_an_invocation_has_claimed_and_not_used_is_given_back(ri
     for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
         durations.add(0.0, 0.0, 1000, time.monotonic())
     await asyncio.gather(*(desk.at(str(key)).receive("quick") for key in range(20)))
+
+
+@rigged
+async def test_outage_that_uses_up_the_time_of_a_call_is_not_called_overload(rig, monkeypatch):
+    monkeypatch.setattr(caller, "MOVED_SECONDS", 1.5)
+    attempts = []
+
+    @rig.app.sharded(slots=1)
+    class Cart(Counter):
+        async def on_activate(self) -> None:
+            attempts.append(self.key)
+            if len(attempts) == 1:
+                raise NoQuorum("the store is away")
+            await Gate().wait()
+
+    await rig.start()
+    with pytest.raises(Unreachable, match="the store is away"):
+        await Cart.at("a", timeout=4).add(1)
 
 
 def test_estimates_ignore_rare_slow_calls():

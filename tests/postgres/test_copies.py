@@ -5,10 +5,11 @@ import subprocess
 
 import pytest
 
+from app.rig import Gate, end_session, until
 from cli.running import invoke
 from postgres.ledger import PATIENCE, deposit, make_app
 from postgres.test_upgrade import create_old_tables
-from quorate.errors import ConfigError
+from quorate.errors import ConfigError, Unreachable
 
 pytestmark = pytest.mark.slow
 app, account = make_app()
@@ -91,6 +92,60 @@ def test_promoted_clone_does_not_serve_beside_its_original(postgres, url):
         copy = original.replace(f":{postgres.port}/", f":{clone.port}/")
         asyncio.run(main())
         assert deposit(url, copy) == 101  # a failover to a new address
+
+
+def test_worker_that_was_away_does_not_join_again_beside_workers_on_a_clone(postgres, url, caplog):
+    original = postgres.store_url()
+
+    async def main():
+        async with app.run(url, store=original, ttl=PATIENCE) as away:
+            await account("anna").deposit(100)
+            await asyncio.to_thread(clone.follow, postgres)
+            await asyncio.to_thread(clone.promote)
+            gate, join = Gate(), away.membership._join
+
+            async def join_later():
+                await gate.wait()
+                return await join()
+
+            away.membership._join = join_later
+            await end_session(away)
+            assert await asyncio.to_thread(deposit, url, copy) == 101
+            gate.open()
+            await until(lambda: any("cannot join" in line and "is a copy" in line for line in caplog.messages))
+            await asyncio.to_thread(postgres.restart)  # which must not take the record back
+            caplog.clear()
+            await until(lambda: any("cannot join" in line and "is a copy" in line for line in caplog.messages))
+            assert not away.host.owned
+
+    with postgres.standby() as clone:
+        copy = original.replace(f":{postgres.port}/", f":{clone.port}/")
+        asyncio.run(main())
+
+
+def test_new_address_of_the_same_server_is_remembered(postgres, url):
+    store = database(postgres, "moved")
+    renamed = store.replace("127.0.0.1", "localhost")
+    assert (deposit(url, store), deposit(url, renamed)) == (1, 2)
+    database(postgres, "moved", dump_of(postgres, store))
+    assert deposit(url, renamed) == 3
+
+
+def test_database_whose_restore_is_not_finished_is_not_read(postgres, url):
+    store = database(postgres, "unfinished")
+    assert deposit(url, store, 100) == 100
+    dump = dump_of(postgres, store)
+    database(postgres, "unfinished")
+
+    def restore(*sections):
+        options = [f"--section={section}" for section in sections]
+        subprocess.run([postgres._programs / "pg_restore", *options, "-d", store], input=dump, check=True)
+
+    restore("pre-data", "data")
+    with pytest.raises(Unreachable, match="let the restore finish"):
+        deposit(url, store)
+    restore("post-data")
+    assert deposit(url, store) == 101
 
 
 def test_database_that_is_replaced_in_place_is_followed_only_if_it_is_complete(postgres, url):

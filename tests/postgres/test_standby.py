@@ -30,6 +30,28 @@ def stopped(standby):
         standby.restart()
 
 
+@pytest.mark.parametrize("cause", ["standby", "read-only"])
+def test_idle_worker_reports_a_store_that_takes_no_commits(synchronous, url, cause):
+    primary = synchronous.primary
+    store = synchronous.with_both_hosts(primary.limited_url())
+
+    async def says(text):
+        return text in await command("status", "--url", url)
+
+    async def main():
+        async with app.run(url, store=store, ttl=PATIENCE):
+            await eventually(lambda: says("healthy"), True)
+            with stopped(synchronous.standby) if cause == "standby" else contextlib.nullcontext():
+                if cause == "read-only":
+                    primary.sql(
+                        f"ALTER ROLE {role_of(store)} SET default_transaction_read_only = on",
+                        f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role_of(store)}'",
+                    )
+                await eventually(lambda: says("unavailable"), True)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("cause", ["statement_timeout", "pg_cancel_backend", "pg_terminate_backend"])
 def test_commit_that_the_standby_lacks_is_never_acknowledged(synchronous, url, cause):
     primary = synchronous.primary

@@ -59,6 +59,7 @@ def test_options_of_other_clients_are_accepted(through, options, request):
         "channel_binding=require", "gssencmode=require", "require_auth=scram-sha-256", "requirepeer=postgres",
         "sslidentity=client.p12", "sslcrldir=lists", "hostaddr=127.0.0.1", "ssl=perhaps", "keepalives=often",
         "sslrootcert=missing.crt&sslmode=require", "no_such_option=1", "shared_buffers=1GB",
+        "host=/run/other", "port=1", "dbname=other", "user=other",
     ],
 )  # fmt: skip
 def test_option_that_cannot_be_honored_is_named(through, option, request):

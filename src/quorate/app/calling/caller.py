@@ -231,7 +231,9 @@ class Caller:
                 except QuorateError as error:
                     if isinstance(error, CallFailed) and error._has_run:
                         raise
-                    refusal = self._check_retry(method, error, refusal)
+                    if not (refusal and isinstance(error, Overloaded) and call.seconds < 2 * MOVED_SECONDS):
+                        # Otherwise earlier attempts have used up the time, and their error names the cause.
+                        refusal = self._check_retry(method, error, refusal)
                     call, successor = copy.copy(call), None  # the worker in this process may still use the first one
                     if isinstance(error, MovedTo) and error.claim.epoch > owner.epoch:
                         successor = error.claim

@@ -30,8 +30,8 @@ LATE_SECONDS: Final = 60.0
 STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
 """The worst first."""
 _STATUS_OF: Final = {
-    **dict.fromkeys(("no_owner", "store_down", "cut_off"), "unavailable"),
-    **dict.fromkeys(("no_worker", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
+    **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
+    **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     "unknown": "unknown",
 }
@@ -171,7 +171,7 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         yield Reason(
             "calls_failing",
             component,
-            f"{share:.0%} of the calls to {component} fail on {_list([*by_worker])}: {error}",
+            f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}",
         )
 
 

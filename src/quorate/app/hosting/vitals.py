@@ -175,7 +175,7 @@ class Vitals:
         except asyncio.TimeoutError:
             error = f"the store has not answered for {PROBE_SECONDS:g} s"
         if error and self._is_store_up is not False:
-            _log.warning("cannot read the store: %s", error)
+            _log.warning("cannot use the store: %s", error)
         elif not error and self._is_store_up is False:
             _log.info("the store answers again")
             self._count.ended_at = -math.inf
@@ -189,6 +189,8 @@ class Vitals:
         for component in [*self.host.active][:1] * 2:
             try:
                 await self._store.get(Address(component, 0, b""), "failed", b"probe")
+                if (check_writable := getattr(self._store, "check_writable", None)) is not None:
+                    await check_writable()
             except Exception as raised:  # a custom store may raise anything  # noqa: PERF203
                 error = _describe(raised)
             else:

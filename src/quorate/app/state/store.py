@@ -82,6 +82,8 @@ class StateStore(Protocol):
     returned, and they raise if they cannot: a store never reports missing state because it is unavailable.
 
     A store may have a text attribute ``identity`` without credentials. The app records it, and refuses any other.
+    It may also have a coroutine method ``check_writable()``, which the health probe calls, and which raises if commits
+    cannot succeed now.
     """
 
     entries_max: int

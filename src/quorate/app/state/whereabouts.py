@@ -29,6 +29,7 @@ from quorate.errors import ConfigError, Indeterminate, NotHappened, Unreachable,
 __all__ = ["Fence", "Server", "Whereabouts", "current_revision"]
 
 SERVER: Final = "store-server"
+ADDRESSES_MAX: Final = 8
 
 _log = logging.getLogger("quorate.app")
 
@@ -59,6 +60,11 @@ class _Row(msgspec.Struct, frozen=True):
     cluster: str
     """The id under which the database knows the cluster. Imports and adoptions change it, and so void the row."""
     server: Server
+    aliases: tuple[str, ...] = ()
+    """Further addresses that have led to this server."""
+
+    def has_address(self, server: Server) -> bool:
+        return server.address == self.server.address or server.address in self.aliases
 
 
 class _Catalog(Protocol):
@@ -88,11 +94,15 @@ class Whereabouts:
 
     async def check(self) -> None:
         """Raise ConfigError if other workers have moved on to another copy of the database."""
-        recorded = (await self._read())[0]
-        if recorded is not None and recorded.place != getattr(self._continuity.server, "place", None):
+        if await self._other_server() is not None:
             await self._continuity.refresh()
-            if recorded.place != getattr(self._continuity.server, "place", None):
+            if (recorded := await self._other_server()) is not None:
                 raise self._copy_error(recorded)
+
+    async def _other_server(self) -> Server | None:
+        """Return the recorded server if it is not this worker's. A physical clone differs only in its run."""
+        row, own = (await self._read())[0], self._continuity.server
+        return None if row is None or (own is not None and _is_same(row.server, own)) else row.server
 
     async def follow(self, former: Server | None, server: Server, went_back: bool) -> None:
         """Accept a server, or raise ConfigError. ``former`` is None when the worker starts."""
@@ -124,7 +134,7 @@ class Whereabouts:
             )  # fmt: skip
             self.went_back()
 
-    async def _read(self) -> tuple[Server | None, int]:
+    async def _read(self) -> tuple[_Row | None, int]:
         stored = await self._client.get(SERVER)
         if stored is None:
             return None, 0
@@ -134,27 +144,44 @@ class Whereabouts:
             raise Unsupported(
                 f"the row {SERVER} of the app {self._app} was written by a later version or by hand: upgrade Quorate"
             ) from None
-        return row.server if row.cluster == self._cluster else None, stored.mod_revision
+        return row if row.cluster == self._cluster else None, stored.mod_revision
 
     async def _record(self, former: Server | None, server: Server) -> None:
         while True:
-            recorded, revision = await self._read()
-            if recorded is not None:
-                if (recorded.run, recorded.place) == (server.run, server.place):
+            row, revision = await self._read()
+            aliases: tuple[str, ...] = ()
+            if row is not None:
+                is_same, is_known = _is_same(row.server, server), row.has_address(server)
+                if is_same and is_known:
                     return
-                if not await self._may_replace(recorded, former, server):
-                    raise self._copy_error(recorded)
-            write = op.put(SERVER, msgspec.json.encode(_Row(self._cluster, server)))
+                if not is_same:
+                    await self._check_replacement(row, former, server)
+                if is_same or is_known:
+                    others = (address for address in (row.server.address, *row.aliases) if address != server.address)
+                    aliases = tuple(others)[: ADDRESSES_MAX - 1]
+            write = op.put(SERVER, msgspec.json.encode(_Row(self._cluster, server, aliases)))
             if await commit_with_reserve(
                 self._client.transaction().when(op.mod_revision(SERVER) == revision).then(write)
             ):
                 return
 
-    async def _may_replace(self, recorded: Server, former: Server | None, server: Server) -> bool:
+    async def _check_replacement(self, row: _Row, former: Server | None, server: Server) -> None:
+        """Raise ConfigError unless a server may take the place of the recorded one."""
+        recorded = row.server
         if former is not None:
-            return recorded.place in (former.place, server.place)
-        differences = (recorded.place != server.place) + (recorded.address != server.address)
-        return differences == 0 or (differences == 1 and not await self._client.range(prefix=CLAIMS, limit=1))
+            is_related = recorded.run == former.run or row.has_address(server)
+            if not (is_related and recorded.place in (former.place, server.place)):
+                raise self._copy_error(recorded)
+            return
+        differences = (recorded.place != server.place) + (not row.has_address(server))
+        if differences == 2:
+            raise self._copy_error(recorded)
+        if differences and await self._client.range(prefix=CLAIMS, limit=1):
+            raise ConfigError(
+                f"the store {self._catalog.shown} is a copy or a successor of the database that running workers of the "
+                f"app {self._app} use ({recorded.address}): use that one, or after a failover or an upgrade stop all "
+                "workers before you start the first new one"
+            )
 
     def _copy_error(self, recorded: Server) -> ConfigError:
         return ConfigError(
@@ -162,6 +189,10 @@ class Whereabouts:
             f"({recorded.address}): use that one, or stop all workers and run `quorate app adopt {self._app}` with "
             "the copy"
         )
+
+
+def _is_same(one: Server, other: Server) -> bool:
+    return (one.run, one.place) == (other.run, other.place)
 
 
 async def current_revision(client: Client) -> int:

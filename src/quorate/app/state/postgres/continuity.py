@@ -41,6 +41,12 @@ _SERVER: Final = """
 SELECT {schema}.quorate_server(), {schema}.quorate_place(), current_database(), ARRAY(
     SELECT coalesce((SELECT number FROM {schema}.quorate_writers w WHERE w.writer = r.writer), 0)
     FROM unnest($3::text[]) r (writer)
+), (
+    -- pg_restore creates the key of a table after its rows.
+    SELECT count(*) = 5 FROM pg_index WHERE indisprimary AND indrelid IN (
+        SELECT to_regclass('{schema}.quorate_' || name)
+        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers']) name
+    )
 ) FROM {schema}.quorate_check($1, $2)
 """
 _CAN_CONFIRM: Final = """
@@ -101,7 +107,12 @@ class Continuity:
         since = time.monotonic() - TRUSTED_SECONDS
         expected = {writer: number for writer, (number, at) in self._acknowledged.items() if at > since}
         try:
-            [(run, place, name, numbers)] = await self._database.fetch(_SERVER, *self._owner, list(expected))
+            [(run, place, name, numbers, is_whole)] = await self._database.fetch(_SERVER, *self._owner, list(expected))
+            if not is_whole:
+                raise Unreachable(
+                    f"the store {self._database.url.shown} is unavailable: a table lacks its primary key, as during "
+                    "pg_restore; let the restore finish"
+                )
             server = Server(run, place, f"{name} at {self._database.url.shown}")
             went_back = any(stored < number for stored, number in zip(numbers, expected.values(), strict=True))
             if self._follow is not None and (went_back or server != self.server):
@@ -143,6 +154,12 @@ class Continuity:
             if run == self._run or not is_attached:
                 return rows
         raise self._restless()
+
+    async def check_writable(self) -> None:
+        """Raise Unreachable if the server is read-only, or its synchronous standby does not confirm a write."""
+        if (await self._database.fetch("SELECT current_setting('transaction_read_only') = 'on'"))[0][0]:
+            raise Unreachable(f"the store {self._database.url.shown} is unavailable: it is read-only")
+        await self._confirm()
 
     async def _confirm(self) -> None:
         doubts = self._doubts

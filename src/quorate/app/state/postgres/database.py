@@ -142,9 +142,10 @@ class Database:
             if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
                 kind = AccessDenied
             if code == "42501" and "quorate_" in reason:
+                is_routine = "function" in reason or "procedure" in reason
+                rights = "EXECUTE ON ALL ROUTINES" if is_routine else "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES"
                 reason += self.expand(
-                    "; have the owner of the tables run: GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "
-                    "{schema} TO the role"
+                    f"; have the owner of the tables run: GRANT {rights} IN SCHEMA {{schema}} TO the role"
                 )
             if kind is not None and (error.severity_en == "ERROR" or not may_be_stored):
                 verdict = "is full" if code == "53100" else "refused the request"

@@ -85,6 +85,10 @@ class PostgresStore:
             for component, slot, epoch in zip(components, slots, epochs, strict=True)
         ]
 
+    async def check_writable(self) -> None:
+        """See :class:`StateStore`."""
+        await self.continuity.check_writable()
+
     # Reading
 
     async def load(self, address: Address) -> tuple[int, bytes]:

@@ -13,7 +13,7 @@ import socket
 import ssl
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from quorate.errors import ConfigError
 
@@ -87,6 +87,7 @@ def parse_url(text: str) -> DatabaseUrl:
             "special characters percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #)"
         )
     options = _read_options(match["query"] or "")
+    _refuse_conflicts(match, options)
     schema = options.pop("schema", "quorate")
     if not re.fullmatch(r"[\w .-]+", schema) or len(schema.encode()) > 63:
         raise ConfigError("invalid schema in the store's URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
@@ -118,6 +119,24 @@ def _read_options(query: str) -> dict[str, str]:
         if alias in options:
             options.setdefault(name, options.pop(alias))
     return options
+
+
+def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
+    """Raise ConfigError if the URL gives a part twice. libpq would take the option, and asyncpg the other one."""
+    user, _, password = (match["user"] or "").removesuffix("@").partition(":")
+    parts = {"user": user, "password": password, "dbname": (match["path"] or "")[1:]}
+    parts["database"] = parts["dbname"]
+    if "," not in match["hosts"]:
+        host, port = re.fullmatch(r"(.*?)(?::(\d+))?", match["hosts"]).groups("")  # type: ignore[union-attr]
+        parts |= {"host": host.strip("[]"), "port": port}
+    elif "host" in options:
+        parts["host"] = match["hosts"]
+    for name, part in parts.items():
+        if part and options.get(name, unquote(part)) != unquote(part):
+            raise ConfigError(
+                f"invalid option {name} in the store's URL: the part before the '?' gives another {name}; remove one "
+                "of the two, as in postgresql://USER@/DATABASE?host=/path/of/socket"
+            )
 
 
 def _pop_number(options: dict[str, str], name: str, default: float, *, least: float, most: int = 3600) -> float:
