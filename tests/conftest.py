@@ -35,7 +35,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--over",
         metavar="SERVER",
-        help="run tests/recipes and tests/api over zookeeper-3.8, etcd-3.6, consul-1.8 or a URL",
+        help="run tests/recipes and tests/api over zookeeper-3.8, etcd-3.5, consul-1.8 or a URL",
     )
 
 

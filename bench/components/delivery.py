@@ -159,8 +159,8 @@ async def measure_sweeps(running: q.Running) -> dict[str, float]:
     ids, begin = itertools.count(), time.monotonic()
 
     async def keep_calling() -> None:
-        while time.monotonic() < begin + 20.0:
-            await Unrelated.at(4, timeout=60, idempotency_key=str(next(ids))).add()
+        while time.monotonic() < begin + 25.0:  # a result expires with its call's deadline
+            await Unrelated.at(4, timeout=5, idempotency_key=str(next(ids))).add()
 
     await asyncio.gather(*(keep_calling() for _ in range(256)))
     rate, now = next(ids) / (time.monotonic() - begin), time.time()

@@ -1,6 +1,6 @@
 """Other services through Quorate, next to the best Python client of each, on the same servers.
 
-    python bench/peers/through.py zookeeper-3.8 etcd-3.6 consul-1.8
+    python bench/peers/through.py zookeeper-3.8 etcd-3.5 consul-1.8
 
 Starts the servers with `tests/backends/servers.py run`, and needs kazoo, aetcd or py-consul. The clients take turns, so
 that other load affects all of them. Each client uses the lock of its library. aetcd takes a lease for each attempt, and
@@ -317,7 +317,7 @@ def compare(name: str, rounds: int, members: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("names", nargs="*", default=["zookeeper-3.8", "etcd-3.6", "consul-1.8"])
+    parser.add_argument("names", nargs="*", default=["zookeeper-3.8", "etcd-3.5", "consul-1.8"])
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--members", type=int, default=3)
     options = parser.parse_args()

@@ -15,7 +15,7 @@ from quorate.testing import StateStoreSuite
 __all__ = ["deployments"]
 
 
-@pytest.fixture(params=["zookeeper-3.8", "etcd-3.6", CONSUL])
+@pytest.fixture(params=["zookeeper-3.8", "etcd-3.5", CONSUL])
 def service_url(request, deployments):
     return f"{deployments.cluster(request.param).url}/{uuid.uuid4().hex}/"
 

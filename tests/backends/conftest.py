@@ -29,7 +29,7 @@ def deployments() -> Iterator[Deployments]:
 
 @pytest.fixture(scope="session")
 def shared_cluster(deployments: Deployments) -> Callable[[str], Cluster]:
-    """``shared_cluster("etcd-3.6")`` returns a running server of this kind. The first call starts it.
+    """``shared_cluster("etcd-3.5")`` returns a running server of this kind. The first call starts it.
 
     Tests that stop or pause members start a :class:`Cluster` of their own.
     """

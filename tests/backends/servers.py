@@ -1,11 +1,11 @@
 """Real ZooKeeper, etcd and Consul servers for the tests of the backends.
 
-    python tests/backends/servers.py prepare                     download or build all of them, once for a machine
-    python tests/backends/servers.py run etcd-3.6 --members 3    run a cluster until Ctrl-C; the first line is its URL
+    python tests/backends/servers.py prepare                     download all of them, once for a machine
+    python tests/backends/servers.py run etcd-3.5 --members 3    run a cluster until Ctrl-C; the first line is its URL
 
-Tests take the fixtures in conftest.py. The servers come from Debian's packages, Maven Central and the Go module proxy,
-through their ordinary clients. They are stored in ~/.cache/quorate/servers, or in the directory QUORATE_SERVERS.
-Nothing is installed on the system.
+Tests take the fixtures in conftest.py. The servers come from Debian's packages and Maven Central, through their
+ordinary clients. They are stored in ~/.cache/quorate/servers, or in the directory QUORATE_SERVERS. Nothing is installed
+on the system. Debian has no etcd-3.6 or consul-1.22: name their programs in QUORATE_ETCD and QUORATE_CONSUL.
 
 Clusters listen only on loopback, at ports that the system picks, with their data in a temporary directory. This file
 does not import Quorate.
@@ -116,13 +116,12 @@ def _maven(folder: Path, group: str, artifact: str, version: str) -> None:
     _run(["mvn", "-B", "-q", "dependency:copy-dependencies", f"-DoutputDirectory={folder}/lib"], folder)
 
 
-def _go(folder: Path, module: str, version: str, program: str) -> None:
-    """Build a Go program in a new module, because `go install` refuses modules with replacements."""
-    with tempfile.TemporaryDirectory(prefix="quorate-go-") as name:
-        work = Path(name)
-        _run(["go", "mod", "init", "quorate/servers"], work)
-        _run(["go", "get", f"{module}@{version}"], work)
-        _run(["go", "build", "-trimpath", "-ldflags=-s -w", "-o", str(folder / program), module], work, CGO_ENABLED="0")
+def _link_program(folder: Path, variable: str, name: str) -> None:
+    """Use a server that the user has installed."""
+    program = shutil.which(os.environ.get(variable, ""))
+    if program is None:
+        raise Unavailable(f"no package has this version: set {variable} to the path of its program {name}")
+    (folder / name).symlink_to(Path(program).resolve())
 
 
 # The services
@@ -237,8 +236,13 @@ class Etcd(Service):
         if self.version == "3.4":
             _debian(folder, "bookworm", "etcd-server")  # 3.4.23, with the defects of leases that a client refuses
             (folder / "etcd").symlink_to("usr/bin/etcd")
+        elif self.version == "3.5":
+            for package in ("etcd-server", "etcd-client"):  # 3.5.16
+                _debian(folder, "trixie", package)
+            for program in ("etcd", "etcdutl"):
+                (folder / program).symlink_to(f"usr/bin/{program}")
         else:
-            _go(folder, "go.etcd.io/etcd/server/v3", f"v{self.version}", "etcd")
+            _link_program(folder, "QUORATE_ETCD", "etcd")
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
@@ -280,11 +284,10 @@ class Etcd(Service):
         return _ask(front, "/health") is not None
 
     def restore(self, member: Member, database: Path, *flags: str) -> None:
-        """Replace the data of a single member that is stopped. This builds etcdutl, which can take minutes."""
-        _go(member.folder, "go.etcd.io/etcd/etcdutl/v3", f"v{self.version}", "etcdutl")
+        """Replace the data of a single member that is stopped."""
         shutil.rmtree(member.folder / "data")
         peer = f"http://127.0.0.1:{member.ports[1]}"
-        command = [str(member.folder / "etcdutl"), "snapshot", "restore", str(database), "--skip-hash-check", *flags]
+        command = [f"{member.cluster.home}/etcdutl", "snapshot", "restore", str(database), "--skip-hash-check", *flags]
         identity = ["--name=m0", f"--initial-cluster=m0={peer}", f"--initial-advertise-peer-urls={peer}"]
         _run([*command, *identity, "--data-dir=data"], member.folder)
 
@@ -303,7 +306,7 @@ class Consul(Service):
             _debian(folder, "bullseye", "consul")
             (folder / "consul").symlink_to("usr/bin/consul")
         else:
-            _go(folder, "github.com/hashicorp/consul", f"v{self.version}", "consul")
+            _link_program(folder, "QUORATE_CONSUL", "consul")
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
@@ -352,17 +355,19 @@ class Consul(Service):
 SERVICES: Mapping[str, Service] = {
     "zookeeper-3.8": ZooKeeper("3.8"),
     "zookeeper-3.9": ZooKeeper("3.9.5"),
-    "etcd-3.6": Etcd("3.6.16"),
+    "etcd-3.5": Etcd("3.5"),
+    "etcd-3.6": Etcd("3.6"),
     "etcd-3.4": Etcd("3.4"),
     "consul-1.8": Consul("1.8"),
-    "consul-1.22": Consul("1.22.0"),
+    "consul-1.22": Consul("1.22"),
 }
+PACKAGED = [name for name in SERVICES if name not in ("etcd-3.6", "consul-1.22")]
 CONSUL = os.environ.get("QUORATE_TEST_CONSUL", "consul-1.8")
-"""The server for tests of Consul. The default is a small download, while a current one takes minutes to build."""
+"""The server for tests of Consul. The default is the one that Debian has."""
 
 
 def prepare(name: str) -> Path:
-    """Return the directory of a server, after downloading or building it if this machine has not done so yet.
+    """Return the directory of a server, after downloading it if this machine has not done so yet.
 
     Raises Unavailable with the reason if that is not possible here.
     """
@@ -596,8 +601,10 @@ def _interrupted_quietly() -> Iterator[None]:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Real servers for the tests of the backends.")
     commands = parser.add_subparsers(dest="command", required=True)
-    preparing = commands.add_parser("prepare", help="download or build servers")
-    preparing.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(SERVICES)}; all by default")
+    preparing = commands.add_parser("prepare", help="download servers")
+    preparing.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"of {', '.join(SERVICES)}; all packaged ones by default"
+    )
     running = commands.add_parser("run", help="run a cluster until Ctrl-C")
     running.add_argument("name", choices=SERVICES)
     running.add_argument("--members", type=int, default=1)
@@ -611,7 +618,7 @@ def main() -> int:
             signal.pause()
         return 0
     failed = 0
-    for name in chosen.names or SERVICES:
+    for name in chosen.names or PACKAGED:
         if name not in SERVICES:
             parser.error(f"there is no server {name!r}; there are {', '.join(SERVICES)}")
         try:

@@ -19,11 +19,12 @@ import pytest
 from backends.servers import CONSUL, Cluster, Member, Unavailable
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.6", CONSUL)
+SERVICES = ("zookeeper-3.8", "etcd-3.5", CONSUL)
 SETUPS = ("plain", "proxy", "prefix-user", "proxy-user", "read-only", "foreign-keys")
 SETTINGS = {
     "consul-1.8": {"session_ttl_min": "1s"},
     "consul-1.22": {"session_ttl_min": "1s"},
+    "etcd-3.5": {"heartbeat-interval": 50, "election-timeout": 600},
     "etcd-3.6": {"heartbeat-interval": 50, "election-timeout": 600},
 }
 """Settings of the shared servers. They allow short sessions."""

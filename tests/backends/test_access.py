@@ -33,7 +33,7 @@ def with_options(cluster: Cluster, credentials: str = "", **options: Any) -> str
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Cluster]:
     """A cluster with TLS, a root user, and a user who may only use `app/`."""
-    cluster = start("etcd-3.6", tls=True)
+    cluster = start("etcd-3.5", tls=True)
     assert cluster.tls is not None
     context = cluster.tls.context()
 

@@ -15,7 +15,7 @@ from quorate.errors import AccessDenied, Compacted, LockLost, Rejected
 from quorate.testing.torture.proxy import CLIENT, Network
 from recipes.waiting import until
 
-ETCD = "etcd-3.6"
+ETCD = "etcd-3.5"
 
 
 def connect(url):
@@ -139,8 +139,8 @@ def test_restore_with_the_flags_of_the_manual_keeps_tokens_growing_and_ends_watc
 
 @pytest.mark.slow
 def test_proxy_that_cannot_renew_the_lease_of_a_user_is_named(deployments, caplog):
-    """The proxy renews leases without the token of its client, and does not pass on the refusal."""
-    with connect(deployments.new(ETCD, "proxy-user").url) as client:
+    """The proxy of 3.6 renews leases without the token of its client, and does not pass on the refusal."""
+    with connect(deployments.new("etcd-3.6", "proxy-user").url) as client:
         lock = client.lock("x", lease=4)
         assert lock.acquire()
         until(lambda: not lock.held, PATIENCE)

@@ -20,7 +20,7 @@ from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.6", CONSUL)
+SERVICES = ("zookeeper-3.8", "etcd-3.5", CONSUL)
 SETTINGS = {"zookeeper-3.8": {"syncLimit": 15}}
 """ZooKeeper's followers leave a silent leader after 3 s, before the lease of a lock ends."""
 LEASE = 2.0

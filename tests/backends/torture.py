@@ -1,6 +1,6 @@
 """Load a real service while its servers are killed, paused and disconnected, and check the history afterwards.
 
-    python tests/backends/torture.py etcd-3.6 --seconds 120 --seed 1
+    python tests/backends/torture.py etcd-3.5 --seconds 120 --seed 1
     python tests/backends/torture.py consul-1.8 --fronts 2      through client agents, or `etcd grpc-proxy`
 
 The workloads and their checks are those of `quorate torture`. Every connection of a client goes through a proxy, which
@@ -179,7 +179,7 @@ def show(report: Report) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("name", help="for example etcd-3.6")
+    parser.add_argument("name", help="for example etcd-3.5")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--members", type=int, default=3)

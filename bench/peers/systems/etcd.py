@@ -28,7 +28,7 @@ from peers.harness.contract import (
     missing_program,
 )
 
-SERVER = "etcd-3.6"
+SERVER = "etcd-3.5"
 
 
 class EtcdLock(Lock):
