@@ -17,6 +17,7 @@ from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.timetable import Timetable
 from quorate.app.model.clock import Alarm
 from quorate.app.model.retry import backoff
+from quorate.app.state.store import Address
 
 __all__ = ["Agenda"]
 
@@ -60,8 +61,8 @@ class Agenda:
         self._unread: Timetable[tuple[OwnedSlot, Part]] = Timetable()
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
         """The slots that wait for the reader of each component, with the time since which each part is due."""
-        self.failures: Final[dict[Chore, int]] = {}
-        """Of the chores that have a hint, here or in a backlog."""
+        self.failures: Final[dict[Chore, tuple[int, Address | None]]] = {}
+        """Of the chores that have a hint, here or in a backlog: how many, and the receiver of a message."""
         self._alarm: Alarm | None = None
         self._alarm_at = math.inf
         self._is_advance_due = False

@@ -155,7 +155,8 @@ class Courier:
         elif chore in self._running:
             self._running[chore] = True
         elif chore not in self._waiting and chore not in self._held:
-            has_failed = has_failed or chore in self.agenda.failures
+            if (failure := self.agenda.failures.get(chore)) is not None:
+                has_failed, receiver = True, receiver or failure[1]
             component = chore.owned.slot_id[0]
             if chore.kind == "reminder":
                 self._enqueue("reminder retry" if has_failed else "reminder", component, chore.key, chore, is_new)
@@ -311,12 +312,12 @@ class Courier:
                 self._enqueue(task, receiver.component, receiver, chore)
                 self._pause_receiver(queue, receiver, chore, verdict)
         else:
-            failures = self.agenda.failures.get(chore, 0) + 1
+            failures = self.agenda.failures.get(chore, (0, None))[0] + 1
             self._postpone(chore, queue, verdict.error, failures, self._clock.now() + self.agenda.pause(failures))
 
     def _postpone(self, chore: Chore, queue: Queue, error: str | QuorateError, failures: int, retry_at: float) -> None:
         self.agenda.discard(chore)
-        self.agenda.failures[chore] = failures
+        self.agenda.failures[chore] = failures, queue.receiver if isinstance(queue.receiver, Address) else None
         self.agenda.add(chore, retry_at)
         action = self._action(chore, queue)
         self._facilities.problems.add(chore.owned, chore.key, action, error, failures=failures, retry_at=retry_at)

@@ -150,10 +150,11 @@ class Backlog:
 
     def missing(self) -> Iterator[Source]:
         """Yield the next sources of dropped chores for which there is room now. The caller has to read them."""
-        for queue in list(self._hungry):
-            source = next(iter(queue.dropped))
-            del queue.dropped[source]
-            self.update(queue)
+        if self._hungry:
+            source = next(iter(next(iter(self._hungry)).dropped))  # one slot may be enough for all of them
+            for queue in [queue for queue in self._hungry if source in queue.dropped]:
+                del queue.dropped[source]
+                self.update(queue)
             yield source
         if self._dropped and len(self.queues) - self._blocked <= HINTS_MAX // 8:
             source = next(iter(self._dropped))
