@@ -28,6 +28,7 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.playing import play
 from quorate import CallFailed, ConfigError, InvalidArgument
+from quorate.app.model.checks import Checks
 from quorate.app.model.codec import Codec
 from quorate.testing import run_app
 
@@ -151,7 +152,7 @@ def test_value_arrives_whole(annotation, value):
     codec = Codec()
     codec.register(Fraction, str, Fraction)
     codec.check(annotation)
-    assert codec.encode(value) == codec.encode_state(value)
+    assert (codec.encode(value), "") == Checks(codec).encode_state(value)
     copy = codec.decode(codec.encode(value), annotation)
     assert copy == value
     assert codec.digest(copy) == codec.digest(value)
@@ -161,10 +162,10 @@ def test_state_that_would_be_read_as_another_model_is_refused():
     payment, refund = (pydantic.create_model(name, cents=int) for name in ("Payment", "Refund"))
     ledger, codec = Box[dict[str, list[payment | refund]]], Codec()
     value = ledger(item={"anna": [payment(cents=5)]})
-    assert codec.decode(codec.encode_state(value), ledger) == value
+    assert codec.decode(Checks(codec).encode_state(value)[0], ledger) == value
     value.item["anna"].append(refund(cents=5))
     with pytest.raises(ValueError, match="Refund would be read back as Payment"):
-        codec.encode_state(value)
+        Checks(codec).encode_state(value)
 
 
 def test_partial_update_stays_partial():

@@ -43,7 +43,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
-from quorate.app.model.topics import Subscription
+from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
@@ -294,7 +294,9 @@ class Running:
 
         Raises Overloaded if one of them has a full queue: publish more slowly.
         """
-        return await self.caller.broadcast(topic, self.app.extensions.codec.encode((value,)))
+        return await self.caller.broadcast(
+            topic, encode_broadcast(self.app.extensions, self.app.subscriptions, topic, value)
+        )
 
     async def health(self) -> dict[str, str]:
         """Return the problems of the components that are active here, by component; empty if there are none.

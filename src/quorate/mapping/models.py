@@ -9,21 +9,26 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import itertools
 import sys
-from collections import Counter, deque
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, TypeAlias, get_type_hints
 from uuid import UUID
 
 from quorate.errors import ConfigError
 
-__all__ = ["check_classes", "dump", "is_model", "is_pydantic", "opaque_parts", "validate"]
+__all__ = ["Omit", "dump", "is_excluded", "is_generated", "is_model", "is_pydantic", "opaque_parts", "validate"]
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
-_ENCODABLE: Final = (date, time, timedelta, Decimal, UUID, Enum, bytearray)
+_IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
+_ENCODABLE: Final = (*_IMMUTABLE, bytearray)
+
+Omit: TypeAlias = Callable[[Any, str], bool]
 
 
 def is_pydantic(cls: Any) -> bool:
@@ -46,48 +51,99 @@ def _adapter(annotation: Any) -> Any:
     return pydantic.TypeAdapter(annotation)
 
 
-def dump(value: Any) -> Any:
-    """Return all data of a value in types that msgspec encodes, including secrets and excluded fields."""
-    return _complete(value, _adapter(value.__class__).dump_python(value, by_alias=False, round_trip=True))
+def dump(value: Any, omit: Omit | None = None) -> Any:
+    """Return all data of a value in types that msgspec encodes, including secrets and excluded fields.
+
+    ``omit(record, name)`` says which fields to leave out. Raises ValueError if an extra has the name of a field.
+    """
+    return _complete(value, _adapter(value.__class__).dump_python(value, by_alias=False, round_trip=True), omit)
 
 
-def _complete(value: Any, dumped: Any) -> Any:
+def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
     """Add what pydantic left out of a dump: it dumps for display, and hides data that has to be stored."""
     if type(dumped) in _SCALARS:
         return dumped
     if is_model(type(dumped)):
-        return dump(dumped)
+        return dump(dumped, omit)
     if is_model(type(value)):
         if value.__pydantic_root_model__:
-            return _complete(value.root, dumped)
+            return _complete(value.root, dumped, omit)
         if isinstance(dumped, dict):
-            return _complete_fields(value, dumped)
+            return _complete_fields(value, dumped, omit)
     if dataclasses.is_dataclass(value) and isinstance(dumped, dict):
-        return _complete_fields(value, dumped)
+        return _complete_fields(value, dumped, omit)
     if isinstance(dumped, dict):
         items = value if isinstance(value, dict) else {}
-        return {_complete(None, key): _complete(items.get(key), item) for key, item in dumped.items()}
+        return {_complete(None, key, omit): _complete(items.get(key), item, omit) for key, item in dumped.items()}
     if isinstance(dumped, (list, tuple, deque)):
         is_parallel = isinstance(value, (list, tuple, deque)) and len(value) == len(dumped)
-        return tuple(map(_complete, value if is_parallel else dumped, dumped))
+        return tuple(map(_complete, value if is_parallel else dumped, dumped, itertools.repeat(omit)))
     if isinstance(dumped, (set, frozenset)):
-        return frozenset(_complete(item, item) for item in dumped)
+        return frozenset(_complete(item, item, omit) for item in dumped)
     if hasattr(dumped, "get_secret_value"):
-        return _complete(None, dumped.get_secret_value())
+        return _complete(None, dumped.get_secret_value(), omit)
     if isinstance(dumped, _ENCODABLE):
         return dumped
     return _adapter(dumped.__class__).dump_python(dumped, mode="json")  # a path, a URL, an IP address
 
 
-def _complete_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
+def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> dict[str, Any]:
     values = _field_values(model)
     given = getattr(model, "model_fields_set", values)
-    for name, field in getattr(model, "__pydantic_fields__", {}).items():
+    fields = getattr(model, "__pydantic_fields__", None)
+    for name in getattr(model, "__pydantic_extra__", None) or ():
+        if name in values:  # possible if the field has an alias
+            raise ValueError(
+                f"the extra {name!r} of {type(model).__name__} would replace the field of that name: remove it, or "
+                "declare the model with extra='ignore' or 'forbid'"
+            )
+    if fields is None:
+        for name in _excluded_fields(model.__class__):
+            dumped.setdefault(name, values[name])
+    for name, field in (fields or {}).items():
         if field.default is None and values.get(name) is None and name not in given:
             dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
         elif name in values and (field.exclude or getattr(field, "exclude_if", None)):
             dumped.setdefault(name, values[name])
-    return {name: _complete(values.get(name), item) for name, item in dumped.items()}
+    return {
+        name: _complete(values.get(name), item, omit)
+        for name, item in dumped.items()
+        if omit is None or not omit(model, name)
+    }
+
+
+@functools.lru_cache(maxsize=1024)
+def _excluded_fields(cls: Any) -> dict[str, Any]:
+    """Return the fields of a standard dataclass that pydantic may leave out, each with its ``exclude_if`` or None."""
+    try:
+        hints = get_type_hints(cls, include_extras=True)
+    except (NameError, TypeError):
+        hints = {}
+    excluded = {}
+    for field in dataclasses.fields(cls):
+        marks = (field.default, *getattr(hints.get(field.name, field.type), "__metadata__", ()))
+        for mark in (*marks, SimpleNamespace(**{str(name): item for name, item in field.metadata.items()})):
+            if getattr(mark, "exclude", None) is True:
+                excluded[field.name] = None
+            elif condition := getattr(mark, "exclude_if", None):
+                excluded.setdefault(field.name, condition)
+    return excluded
+
+
+def is_excluded(record: Any, name: str) -> bool:
+    """Return whether pydantic leaves out a field of a standard dataclass, as the digests of Quorate 0.2 did."""
+    if hasattr(record, "__pydantic_fields__") or name not in (excluded := _excluded_fields(record.__class__)):
+        return False
+    return excluded[name] is None or bool(excluded[name](getattr(record, name)))
+
+
+def is_generated(record: Any, name: str) -> bool:
+    """Return whether a field of a model was not given, and has an id, a time or the like from its factory."""
+    if not is_model(type(record)) or name in record.model_fields_set:
+        return False
+    field, value = record.__pydantic_fields__.get(name), vars(record).get(name)
+    # A list or a nested model may have been changed in place, which pydantic does not record.
+    return bool(field and field.default_factory) and (type(value) in _SCALARS or isinstance(value, _IMMUTABLE))
 
 
 def _field_values(model: Any) -> dict[str, Any]:
@@ -95,31 +151,6 @@ def _field_values(model: Any) -> dict[str, Any]:
         return {field.name: getattr(model, field.name, None) for field in dataclasses.fields(model)}
     values: dict[str, Any] = vars(model)
     return values
-
-
-def check_classes(value: Any, copy: Any) -> None:
-    """Raise ValueError if a model in a value has become an unrelated one in its decoded copy, as it can in a union."""
-    before, after = Counter(_model_classes(value)), Counter(_model_classes(copy))  # a validator may reorder items
-    gained = tuple(after - before)
-    for lost in before - after:
-        if gained and not issubclass(lost, gained):
-            raise ValueError(
-                f"{lost.__name__} would be read back as {gained[0].__name__}: give each model of a union a field that "
-                "tells it apart, such as `kind: Literal[...]`"
-            )
-
-
-def _model_classes(value: Any) -> Iterator[type]:
-    parts = [value]
-    while parts:
-        part = parts.pop()
-        if type(part) in _SCALARS:
-            continue
-        if isinstance(part, (dict, list, tuple, deque)):
-            parts += part.values() if isinstance(part, dict) else part
-        elif is_model(type(part)):
-            yield part.__pydantic_generic_metadata__["origin"] or type(part)
-            parts += vars(part).values()
 
 
 def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
 import re
 import types
 import typing
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from decimal import Decimal
 from typing import Annotated, Any, Final, Protocol, Union
 
 from quorate.engine.imports import lazy_import
@@ -128,7 +130,8 @@ class _Typed:
             return None
         if text[:1] in ('"', "[", "{"):
             try:
-                return convert(_rewritten_json(self._msgspec.json.decode(text), field_type), field_type, strict=False)
+                data = self._msgspec.json.Decoder(float_hook=Decimal).decode(text)  # a float would lose digits
+                return convert(_rewritten_json(data, field_type), field_type, strict=False)
             except ValueError:
                 with contextlib.suppress(ValueError):
                     return convert(text, field_type)  # text that only begins like JSON
@@ -182,15 +185,23 @@ def _rewritten_json(value: Any, type: Any) -> Any:
     inner = [argument for argument in typing.get_args(bare) if argument is not ...]
     if isinstance(value, str) or (bare is datetime and isinstance(value, int)):
         return rewritten(str(value), _kinds(type))
-    if isinstance(value, list) and len(inner) == 1:
-        return [_rewritten_json(item, inner[0]) for item in value]
+    if isinstance(value, Decimal):
+        return value if Decimal in _kinds(type) and float not in _kinds(type) else _finite(value)
     if isinstance(value, list) and typing.get_origin(bare) is tuple and len(inner) == len(value):
         return list(map(_rewritten_json, value, inner))
+    if isinstance(value, list):
+        return [_rewritten_json(item, inner[0] if len(inner) == 1 else Any) for item in value]
     if isinstance(value, dict):
         fields = _fields(bare) or {}
         default = inner[1] if typing.get_origin(bare) is dict and inner else Any
         return {name: _rewritten_json(item, fields.get(name, default)) for name, item in value.items()}
     return value
+
+
+def _finite(number: Decimal) -> float:
+    if math.isinf(rounded := float(number)):
+        raise ValueError("the number is out of range")
+    return rounded
 
 
 def _fields(type: Any) -> dict[str, Any] | None:

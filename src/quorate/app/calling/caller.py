@@ -122,6 +122,7 @@ class Caller:
         try:
             data = method.encode_arguments(arguments, named)
             call = Call(0, method.path, reference.key, reference.slot, 0, reference.timeout, data)
+            call.signature = method.signature
             if self._injectors or current_headers.get():
                 call.extra = Extra(self._extensions.outgoing_headers())
             context = current.get()
@@ -135,6 +136,8 @@ class Caller:
                 headers = None if call.extra is None else call.extra.headers
                 call.extra = Extra(headers, call_id.expires - time.monotonic(), method.digest(arguments, named))
                 call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
+                if reference.idempotency_key is not None:
+                    call.extra.request_digest = method.request_digest(arguments, named)
                 if context is not None:
                     return method.decode_result(await self._send_nested(context, reference, method, call))
             elif reference.idempotency_key is not None and not method.is_read:
@@ -406,7 +409,7 @@ class Caller:
         deadline = now + reference.timeout
         context = current.get()
         extra = Extra(self._extensions.outgoing_headers())
-        call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra)
+        call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra, signature=method.signature)
         if context is not None:
             await self._inherit(context, reference, method, call)
         refusal: QuorateError | None = None

@@ -23,7 +23,15 @@ from quorate.app.state.results import find_result, keep_result
 from quorate.app.state.view import StateView
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import CREDITS, Call, End, Extra, Reply, SendAnswer
-from quorate.errors import CallFailed, Indeterminate, InvalidArgument, LimitExceeded, QuorateError, RequestTimeout
+from quorate.errors import (
+    CallFailed,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    QuorateError,
+    RequestTimeout,
+    Unsupported,
+)
 
 __all__ = ["Cast", "Idempotent", "Incoming", "Stream", "Transaction"]
 
@@ -50,9 +58,10 @@ class Incoming(Invocation):
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
         """See :class:`Invocation`."""
-        method = self.method
+        method, call = self.method, self.call
         try:
-            arguments = method.exact_arguments.decode(self.call.arguments)
+            is_same_version = call.signature == method.signature
+            arguments = method.exact_arguments.decode(call.arguments) if is_same_version else self._arguments()
             self.is_started = True
         except msgspec.DecodeError:
             arguments = self._arguments()
@@ -64,20 +73,20 @@ class Incoming(Invocation):
 
     def _arguments(self) -> tuple[Any, ...]:
         try:
-            arguments = self.method.decode_arguments(self.call.arguments)
-        except InvalidArgument as error:
+            arguments = self.method.receive_arguments(self.call.arguments, self.call.signature)
+        except (InvalidArgument, Unsupported) as error:
             raise Refused(error) from None
         self.is_started = True
         return arguments
 
     def seal(self, result: Any) -> msgspec.Raw:
         """See :class:`Invocation`."""
-        return msgspec.Raw(self.method.encode(result))
+        return msgspec.Raw(self.method.encode_result(result))
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`."""
         if error is None:
-            self.send(Reply(self.call.id, msgspec.Raw(self.method.encode(result)), self.open_calls > 0))
+            self.send(Reply(self.call.id, msgspec.Raw(self.method.encode_result(result)), self.open_calls > 0))
             return
         if self.has_called and not isinstance(error, (CallFailed, Indeterminate)):
             error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
@@ -218,7 +227,7 @@ class Transaction(Incoming):
         return result
 
     def _encode(self, result: Any) -> bytes:
-        data = self.method.encode(result)
+        data = self.method.encode_result(result)
         try:
             self.method.decode_result(data)  # a call whose caller would see an error must store nothing
         except CallFailed as error:
@@ -250,7 +259,7 @@ class Idempotent(Transaction):
         expires = self.start_by + max(extra.retention - call.seconds, 0.0) + (self.limit or 0.0)
         self.id = self.call_id = CallId(
             *call.idempotency_key, expires, extra.digest, None, extra.still_open, call.lowest_of_key,
-            extra.is_for_message,
+            extra.is_for_message, extra.request_digest,
         )  # fmt: skip
 
     def _find_earlier(self, state: StateView) -> Awaitable[Any]:

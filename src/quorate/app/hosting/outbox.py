@@ -72,11 +72,10 @@ def new_message(
         )
     if reference.idempotency_key is not None:
         raise InvalidArgument(f"a message to {reference!r} takes effect once anyway: remove idempotency_key=")
-    data = method.encode_arguments(arguments, named)
-    method.decode_arguments(data)  # the sender can still undo its part
+    data = method.encode_message(arguments, named)  # the sender can still undo its part
     return StoredMessage(
         os.urandom(12).hex(), method.component, reference.key, place_of(reference.slot), method.name, data, now,
-        sender.extensions.outgoing_headers(),
+        sender.extensions.outgoing_headers(), signature=method.signature,
     )  # fmt: skip
 
 
@@ -206,6 +205,7 @@ class Outbox:
             calls.append(
                 Call(0, method.path, message.key, receiver.slot, 0, seconds, message.arguments, (), key, extra)
             )
+            calls[-1].signature = message.signature
             after = sequence_of(entry.name)
             if message.failures:  # it will probably fail again, and the others would be sent in vain
                 break

@@ -52,7 +52,7 @@ class Topics:
             raise Overloaded(f"{QUEUE_MAX} messages on {message.topic!r} wait in this worker; publish more slowly")
         for subscription in self._queues:
             if matches(subscription.pattern, message.topic):
-                subscription.method.decode_arguments(message.value)
+                subscription.method.check_broadcast(message.value)
         for queue in wanted:
             queue.put_nowait(message)
         self._unhandled += len(wanted)

@@ -11,11 +11,14 @@ import dataclasses
 import functools
 import hashlib
 import uuid
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, final, get_args, get_origin
 
 import msgspec
 
+from quorate.app.model.annotations import class_of, members
+from quorate.app.model.fidelity import SCALARS, find_changes
 from quorate.errors import ConfigError
 from quorate.mapping import models
 
@@ -24,7 +27,7 @@ __all__ = ["ENCODING_ERRORS", "Codec", "custom_classes"]
 ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 """What encoding raises. Decoding raises ``msgspec.DecodeError``."""
 
-_SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, type(None)})
+_DICTS: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
 """msgspec never asks how to encode a subclass of these, but it does ask how to decode one."""
 
@@ -50,7 +53,7 @@ class Codec:
     def __init__(self) -> None:
         self._converters: dict[type, _Converter] = {}
         self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain).encode
-        self.encode_state: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
+        self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Also validates models, because one that was changed in place might never be readable again."""
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
 
@@ -71,7 +74,7 @@ class Codec:
     def check(self, annotation: Any) -> None:
         """Raise TypeError if values of a type cannot be sent."""
         for cls in custom_classes(self.adapt(annotation)):
-            if self._converter(cls) is not None:
+            if self._converter(cls) is not None or cls in _DICTS:
                 continue
             if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
                 raise TypeError(
@@ -89,18 +92,23 @@ class Codec:
     def _converter(self, cls: type) -> _Converter | None:
         return next((self._converters[base] for base in getattr(cls, "__mro__", ()) if base in self._converters), None)
 
-    def _to_plain(self, value: Any) -> Any:
+    def is_custom(self, cls: type) -> bool:
+        """Return whether a converter or pydantic encodes a class."""
+        return self._converter(cls) is not None or models.is_pydantic(cls)
+
+    def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
         converter = self._converter(type(value))
         if converter is None and not models.is_pydantic(type(value)):
             raise TypeError(f"objects of type {type(value).__name__} have no encoding; see app.codec()")
         with _as_value_error():
-            return models.dump(value) if converter is None else converter.encode(value)
+            return models.dump(value, omit) if converter is None else converter.encode(value)
 
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
         data = self.encode(value)
         copy = self.from_plain(type(value), msgspec.msgpack.decode(data))
         if self._converter(type(value)) is None:
-            models.check_classes(value, copy)
+            for change in find_changes(value, copy, type(value)):
+                raise ValueError(change)
         return msgspec.Raw(data)
 
     # Decoding
@@ -124,7 +132,14 @@ class Codec:
                 return models.validate(cls.annotation, data)
             if (converter := self._converter(cls)) is not None:
                 return data if isinstance(data, cls) else converter.decode(data)
+            if cls in _DICTS:
+                return self._build_dict(cls, get_args(annotation), data)
             return models.validate(annotation, data) if models.is_pydantic(cls) else data
+
+    def _build_dict(self, cls: Any, arguments: tuple[Any, ...], data: Any) -> Any:
+        key, item = (*arguments, Any, Any)[:2]
+        items = self.decode(self.encode(data), dict[key, item])  # type: ignore[valid-type]
+        return defaultdict(_factory_of(item), items) if cls is defaultdict else cls(items)
 
     def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
         """Return a decoder for a type."""
@@ -144,24 +159,27 @@ class Codec:
 
     # Comparing
 
-    def digest(self, value: Any) -> bytes:
-        """Return a short digest that is the same in every process, although the order of a set is not."""
-        return hashlib.blake2b(self.encode(self._canonical(value)), digest_size=8).digest()
+    def digest(self, value: Any, omit: models.Omit = models.is_excluded) -> bytes:
+        """Return a short digest that is the same in every process, although the order of a set is not.
 
-    def _canonical(self, value: Any) -> Any:
+        Digests are stored, so the one of a value must never change. ``omit`` leaves out fields inside models.
+        """
+        return hashlib.blake2b(self.encode(self._canonical(value, omit)), digest_size=8).digest()
+
+    def _canonical(self, value: Any, omit: models.Omit) -> Any:
         """Sort sets and dicts by their bytes. msgspec would sort with ``<``, which does not order all values."""
-        if type(value) in _SCALARS:
+        if type(value) in SCALARS:
             return value
         if isinstance(value, (list, tuple)):
-            return [self._canonical(item) for item in value]
+            return [self._canonical(item, omit) for item in value]
         if isinstance(value, (dict, set, frozenset)):
             items = value.items() if isinstance(value, dict) else value
-            return sorted(self.encode(self._canonical(item)) for item in items)
+            return sorted(self.encode(self._canonical(item, omit)) for item in items)
         if (fields := _fields_of(value)) is not None:
-            return self._canonical(fields)
-        if self._converter(type(value)) or models.is_pydantic(type(value)):
-            plain = self._to_plain(value)
-            return value if plain is value else self._canonical(plain)
+            return self._canonical(fields, omit)
+        if self.is_custom(type(value)):
+            plain = self._to_plain(value, omit)
+            return value if plain is value else self._canonical(plain, omit)
         return value
 
     def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
@@ -194,10 +212,19 @@ def custom_classes(annotation: Any) -> Iterator[type]:
             seen.update(map(id, parts))
 
 
+def _factory_of(annotation: Any) -> Callable[[], Any] | None:
+    """Return the factory of a ``defaultdict`` whose values have this type. Functions cannot be stored."""
+    kind, *others = members(annotation)
+    cls = class_of(kind)
+    if others or cls is Any or not isinstance(cls, type):
+        return None
+    return functools.partial(cls, _factory_of((Any, *get_args(kind))[-1])) if cls is defaultdict else cls
+
+
 def _accepts_plain_data(cls: type) -> bool:
     """``object`` and ``Iterable`` do, for example."""
     try:
-        return any(issubclass(plain, cls) for plain in (*_SCALARS, list, dict))
+        return any(issubclass(plain, cls) for plain in (*SCALARS, list, dict))
     except TypeError:  # a Protocol
         return False
 

@@ -52,6 +52,8 @@ class CallId(msgspec.Struct, gc=False):
     """The lowest unanswered number among the caller's own calls to this key."""
     is_for_message: bool = False
     """Whether the outermost call is a message."""
+    request_digest: bytes = b""
+    """Of the arguments without generated values and last defaults, for an ``idempotency_key=``."""
 
     def nested(self, target: str) -> CallId:
         """Return the id of the next call of one method of one key. A repetition derives the same ids."""

@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+import enum
+import functools
 import inspect
 import logging
 import math
 import signal
+import sys
 import threading
 import time
 import traceback
 from collections import Counter
+from collections.abc import Iterator
+from datetime import date, datetime, timedelta
+from datetime import time as time_of_day
+from decimal import Decimal
 from typing import Any, Final, final, get_type_hints
+from uuid import UUID
 
 import msgspec
 
+from quorate.app.model.checks import DECODING_ERRORS
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.app.model.fidelity import SCALARS, contents, is_equal
 from quorate.errors import (
     AccessDenied,
     CallFailed,
@@ -43,6 +53,8 @@ LOGGED_CHARACTERS_MAX: Final = 20_000
 TRACEBACKS_PER_SECOND: Final = 10
 """For each class of exception. Formatting one takes longer than ten calls, so the rest are logged as one line."""
 OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
+_VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
+_NO_TEXT: Final = "(its __str__ raised too)"
 
 _log = logging.getLogger("quorate.app")
 
@@ -129,7 +141,8 @@ class Exceptions:
         slots = [member.__name__ for member in members if _is_slot(member, error)]
         attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
         try:
-            data = self._codec.encode((names, error.args, attributes))
+            hints = self._find_hints(self._classes[names[0]], error.args, attributes)
+            data = self._codec.encode(([*names, *hints], error.args, attributes))
         except ENCODING_ERRORS as problem:
             _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
             return b""
@@ -137,6 +150,25 @@ class Exceptions:
             _warn_of_attributes(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
             return b""
         return data
+
+    def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
+        """Yield ``attribute=source`` for each attribute or argument that its own name does not give the right type.
+
+        The source is another annotated name of the class, or ``module:class``. Hints travel among the names of classes,
+        where callers of Quorate 0.2 ignore them.
+        """
+        types = _attribute_types(cls)
+        for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
+            if type(value) in SCALARS and name in attributes and types.get(name, Any) in (Any, type(value)):
+                continue
+            data, own = self._codec.encode(value), f"{type(value).__module__}:{type(value).__qualname__}"
+            for source in dict.fromkeys((name, "", *types, own)):
+                with contextlib.suppress(*DECODING_ERRORS):
+                    copy = self._codec.decode(data, _type_of(source, types))
+                    if type(copy) is type(value) and is_equal(value, copy) and _has_same_classes(value, copy):
+                        if source != name or name not in attributes:
+                            yield f"{name}={source}"
+                        break
 
     def restore(self, failure: CallFailed) -> Exception | None:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
@@ -149,27 +181,38 @@ class Exceptions:
         if cls is None:
             return None
         try:
-            return self._build(cls, args, attributes)
-        except (msgspec.DecodeError, TypeError, AttributeError) as problem:  # it must not hide the failure of the call
+            error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
+            if failure.original.text != _NO_TEXT:
+                str(error)  # raises if it needs an attribute that has arrived as plain data
+        except Exception as problem:  # it must not hide the failure of the call
             _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
             return None
+        return error
 
-    def _build(self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw]) -> Exception:
+    def _build(
+        self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw], hints: dict[str, str]
+    ) -> Exception:
         base: Any = cls
         while inspect.isfunction(base.__new__):  # one that is written in Python may need arguments
             base = base.__base__
         error: Exception = base.__new__(cls)
         types = _attribute_types(cls)
-        values: dict[bytes, Any] = {}
-        for name, data in attributes.items():
+        values: dict[str, Any] = {}
+
+        def decode(name: str, data: msgspec.Raw) -> Any:
             try:
-                value = self._codec.decode(data, types.get(name, Any))
-            except (msgspec.DecodeError, TypeError):  # the attribute differs from the parameter of that name
-                value = self._codec.decode(data)
-            object.__setattr__(error, name, value)
-            values[bytes(data)] = value
-        # An argument that became an attribute gets its type too, so that str(error) stays the same.
-        arguments = [values[data] if data in values else self._codec.decode(data) for data in map(bytes, args)]
+                return self._codec.decode(data, _type_of(hints.get(name, name), types))
+            except DECODING_ERRORS:  # the attribute differs from the parameter of that name
+                return self._codec.decode(data)
+
+        for name, data in attributes.items():
+            object.__setattr__(error, name, values.setdefault(name, decode(name, data)))
+        # Without a hint, an argument that became an attribute gets its type too, so that str(error) stays the same.
+        by_data = {bytes(attributes[name]): value for name, value in values.items()}
+        arguments = [
+            by_data[bytes(data)] if str(number) not in hints and bytes(data) in by_data else decode(str(number), data)
+            for number, data in enumerate(args)
+        ]
         object.__setattr__(error, "args", tuple(arguments))
         return error
 
@@ -185,12 +228,31 @@ def _is_slot(member: Any, error: BaseException) -> bool:
     return member.__objclass__.__module__ != "builtins" or getattr(error, member.__name__, None) is not None
 
 
+def _type_of(source: str, types: dict[str, Any]) -> Any:
+    """Return the type that a hint names. Nothing is imported, and only enums and built-in values are looked up."""
+    module, colon, path = source.partition(":")
+    if not colon:
+        return types.get(source, Any)
+    cls = functools.reduce(lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module))
+    return cls if isinstance(cls, enum.EnumMeta) or any(cls is known for known in _VALUE_CLASSES) else Any
+
+
+def _has_same_classes(value: Any, copy: Any) -> bool:
+    """Equal values may still differ in this way: a member of an ``IntEnum`` equals its number."""
+    ours, theirs = (Counter(map(type, contents(one, into_records=False))) for one in (value, copy))
+    return ours == theirs
+
+
+@functools.lru_cache(maxsize=1024)
 def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
-    """Return the annotations of a class and of the parameters of its constructors."""
+    """Return the annotations of a class, of the parameters of its constructors, and of its properties."""
     types: dict[str, Any] = {}
     for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):
         with contextlib.suppress(NameError, TypeError):  # such attributes arrive as plain values
             types.update(get_type_hints(annotated))
+    for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
+        with contextlib.suppress(NameError, TypeError, KeyError):
+            types.setdefault(name, get_type_hints(member.fget)["return"])
     return types
 
 
@@ -220,4 +282,4 @@ def _text_of(error: BaseException) -> str:
     try:
         return str(error)
     except Exception:
-        return "(its __str__ raised too)"
+        return _NO_TEXT

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.model.checks import Checks
 from quorate.app.model.codec import Codec
 from quorate.app.model.exceptions import Exceptions
 from quorate.app.model.headers import current_headers
@@ -78,6 +79,7 @@ class Extensions:
 
     def __init__(self) -> None:
         self.codec: Final = Codec()
+        self.checks: Final = Checks(self.codec)
         self.exceptions: Final = Exceptions(self.codec)
         self.middleware: Final[list[Middleware]] = []
         self.observers: Final[list[Observer]] = []

@@ -30,12 +30,17 @@ from typing import (
 
 import msgspec
 
+from quorate.app.model.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
+from quorate.app.model.checks import Checks
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.app.model.fidelity import is_equal
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
-from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded
+from quorate.app.model.signatures import dropped_arguments, signature_of
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.limits import VALUE_BYTES_MAX
+from quorate.mapping import models
 
 __all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "stream"]
 
@@ -226,6 +231,9 @@ class Method:
             self._arguments: Final = codec.decoder(arguments)
             self.exact_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             self._result: Final = codec.decoder(result)
+            types, checks = [hints.get(name, Any) for name in self._names], Checks(codec)
+            self._encode_arguments: Final = checks.encoder(tuple[tuple(types)])  # type: ignore[misc]
+            self.encode_result: Final = checks.encoder(result)
         except (NameError, TypeError) as error:
             if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
                 raise ConfigError("; ".join(problems)) from None
@@ -233,19 +241,41 @@ class Method:
                 f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
                 "define them at the top level of a module"
             ) from error
+        described = [
+            Field(name, position, types[position], self._defaults.get(name, NO_DEFAULT))
+            for position, name in enumerate(self._names)
+        ]
+        self.signature: Final = signature_of(described, codec)
+        """Travels with the arguments, so that another version of this method can tell what it would drop."""
+        classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
+        self._has_records: Final = any(map(is_record, classes))
+        self._has_factories: Final = any(
+            one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
+        )
+        self._has_warned = False
 
     def check_types(self) -> None:
-        """Warn about each parameter or result that cannot be encoded. All codecs must be declared by now.
+        """Warn about each parameter or result that cannot be encoded, or is ambiguous. All codecs must be declared.
 
         The program may still work: it may never call the method, or always leave that field empty.
         """
         for problem in self._type_problems():
             _log.warning("%s", problem)
+        for part, annotation in self._annotations():
+            for union in dict.fromkeys(ambiguities(annotation)):
+                _log.warning(
+                    "%s, %s: %s is ambiguous, so a value that would arrive as the other type is refused: use one of "
+                    "them, or classes with a field that tells them apart, such as `kind: Literal[...]`",
+                    self.shown, part, union,
+                )  # fmt: skip
+
+    def _annotations(self) -> list[tuple[str, Any]]:
+        parameters = [(f"the parameter {name!r}", self._types.get(name, Any)) for name in self._names]
+        return [*parameters, ("the result", self._result_type)]
 
     def _type_problems(self) -> list[str]:
-        parts = {f"the parameter {name!r}": self._types.get(name, Any) for name in self._names}
         problems = []
-        for part, annotation in (*parts.items(), ("the result", self._result_type)):
+        for part, annotation in self._annotations():
             try:
                 self._codec.check(annotation)
             except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
@@ -263,7 +293,7 @@ class Method:
         if named or len(arguments) != len(self._names):
             arguments = self._bind(arguments, named)
         try:
-            data = self.encode(arguments)
+            data = self._encode_arguments(arguments)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{self.shown}: an argument cannot be encoded: {error}") from None
         if len(data) > ARGUMENTS_BYTES_MAX:
@@ -272,6 +302,46 @@ class Method:
                 "store the data elsewhere and pass a reference to it"
             )
         return data
+
+    def encode_message(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
+        data = self.encode_arguments(arguments, named)
+        decoded = self.decode_arguments(data)
+        may_differ = self._has_records and not is_equal(decoded, self._bind(arguments, named))
+        if may_differ and (dropped := dropped_arguments(self._names, decoded, data)):  # the fields of a subclass
+            self._warn_of_dropped(dropped)
+            return self.encode(decoded)  # or the message would wait forever for a version that takes them
+        return data
+
+    def encode_broadcast(self, value: Any) -> bytes:
+        """Encode a value for this subscription. Raises one of ENCODING_ERRORS."""
+        return self._encode_arguments((value,))
+
+    def check_broadcast(self, data: msgspec.Raw) -> None:
+        """Raise InvalidArgument if this subscription cannot read a value, and warn if it reads only a part."""
+        arguments = self.decode_arguments(data)
+        if self._has_records and not self._has_warned and self.encode(arguments) != bytes(data):
+            self._warn_of_dropped(dropped_arguments(self._names, arguments, bytes(data)))
+
+    def _warn_of_dropped(self, dropped: list[str]) -> None:
+        if dropped and not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s drops %s: annotate it with a class that has them", self.shown, ", ".join(dropped[:10]))
+
+    def request_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Return a digest without what a repeated request need not share with the first, or nothing if that is all.
+
+        These are fields that a model has generated, and last arguments with their defaults, which an older version
+        may not have.
+        """
+        if not (self._has_factories or self._defaults):
+            return b""
+        values = list(self._bind(arguments, named))
+        while values and is_equal(values[-1], self._defaults.get(self._names[len(values) - 1], NO_DEFAULT)):
+            values.pop()
+        if len(values) == len(self._names) and not self._has_factories:
+            return b""
+        return self._codec.digest(values, models.is_generated)
 
     def digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of arguments that can be encoded."""
@@ -295,6 +365,18 @@ class Method:
                 f"{self.shown}: unexpected argument {next(iter(unused))!r}; the parameters are: {names}"
             )
         return tuple(values)
+
+    def receive_arguments(self, data: bytes, signature: bytes) -> tuple[Any, ...]:
+        """Decode the arguments of a call or a message. Raises Unsupported if this version would drop a part of them."""
+        arguments = self.decode_arguments(data)
+        if signature in (self.signature, b""):  # Quorate 0.2 sends none
+            return arguments
+        if dropped := dropped_arguments(self._names, arguments, data, signature):
+            raise Unsupported(
+                f"this worker's version of {self.shown} would drop {', '.join(dropped[:10])}: run the caller's "
+                "version of the program on all workers, or pass only the default until then"
+            )
+        return arguments
 
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""

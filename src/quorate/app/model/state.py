@@ -24,7 +24,7 @@ class StateMap(ABC, Generic[T]):
 
     @abstractmethod
     async def put(self, key: str, value: T) -> None:
-        """Store the value of a key."""
+        """Store the value of a key. Raises InvalidArgument if the type of the map could not read it back as it is."""
 
     @abstractmethod
     async def delete(self, key: str) -> None:
@@ -60,7 +60,10 @@ class State(ABC):
 
     @abstractmethod
     async def put(self, value: Any) -> None:
-        """Store the value."""
+        """Store the value. Raises InvalidArgument if its own class could not read it back as it is.
+
+        Logs a warning if it does not fit the type that :meth:`get` last asked for.
+        """
 
     @abstractmethod
     async def delete(self) -> None:

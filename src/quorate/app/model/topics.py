@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final, final
 
+from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.errors import ConfigError
 
-__all__ = ["Subscription", "matches"]
+__all__ = ["Subscription", "encode_broadcast", "matches"]
 
 TOPIC_MAX: Final = 255
 
@@ -32,3 +33,10 @@ class Subscription:
             )
         self.pattern: Final = pattern
         self.method: Final = method
+
+
+def encode_broadcast(extensions: Extensions, subscriptions: list[Subscription], topic: str, value: object) -> bytes:
+    """Encode a broadcast. Raises ValueError if its own class, or a subscription of this program, would change it."""
+    methods = [subscription.method for subscription in subscriptions if matches(subscription.pattern, topic)]
+    encoded = [method.encode_broadcast(value) for method in methods]
+    return encoded[0] if encoded else extensions.checks.encode_untyped(value)

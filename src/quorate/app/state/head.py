@@ -27,10 +27,12 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
     value: msgspec.Raw
     lowest: int = 0
     digest: bytes = b""
+    request_digest: bytes = b""
 
     def replay(self, call_id: CallId) -> msgspec.Raw:
         """Return the value for a repeated call. Raises InvalidArgument if its arguments differ."""
-        if self.digest and call_id.digest and self.digest != call_id.digest:
+        stored, given = {self.digest, self.request_digest} - {b""}, {call_id.digest, call_id.request_digest} - {b""}
+        if stored and given and stored.isdisjoint(given):
             raise InvalidArgument(
                 "this nested call was made before with other arguments: a repeated call must pass the same ones, so do "
                 "not derive them from the time or from random numbers, or use self.send()"

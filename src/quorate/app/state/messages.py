@@ -32,6 +32,8 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
     headers: dict[str, str] | None = None
     failures: int = 0
     error: str = ""
+    signature: bytes = b""
+    """Of the method in the version that sent it, which need not be the one that delivers it."""
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True):

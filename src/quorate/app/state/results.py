@@ -45,7 +45,10 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
     """Add the result of a call to its changes."""
     head, now = state.latest, state.slot.storage.clock.now()
     expires = now + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
-    result = Result(call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest)
+    result = Result(
+        call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest,
+        call_id.request_digest,
+    )  # fmt: skip
     if call_id.number:
         # A hot key has a result for each waiting call. Of a caller's calls in a row, only the first drops old ones.
         previous = state.waiting_result() if len(value) <= OVERHEAD_BYTES else None

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from quorate.app.model.annotations import name_of
 from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
@@ -50,6 +51,7 @@ class StateView(State):
     __slots__ = (
         "_changes",
         "_ended",
+        "_expected",
         "_failures",
         "_memory",
         "_on_stale",
@@ -82,6 +84,8 @@ class StateView(State):
         self._failures = 0
         self._read_as: Any = None
         """The type as which the value was read; False once this instance has replaced it."""
+        self._expected: Any = Any
+        """The type that the last get() asked for."""
         self._read_item: tuple[tuple[str, str], bytes] | None = None
         """The map, the key and the bytes of the item that was read last."""
         self._ended: asyncio.Event | None = None
@@ -90,7 +94,7 @@ class StateView(State):
 
     async def get(self, type: type[T], *, default: T) -> T:
         """See :class:`State`."""
-        cls, codec = self.definition.cls, self.definition.extensions.codec
+        cls, codec, self._expected = self.definition.cls, self.definition.extensions.codec, type
         if self.definition.state != "store" and self._is_in_memory():
             schema, value = cls.schema, self._memory
         else:
@@ -117,16 +121,28 @@ class StateView(State):
             else:
                 result = codec.convert(cls.upgrade(schema, codec.decode(value[0])), type)
         except msgspec.DecodeError as error:
+            advice = (
+                f"upgrade() must convert values of schema {schema} into that type"
+                if schema < cls.schema
+                else "put() has stored a value of another type: read it as that type, or correct it with `quorate app "
+                "state set`. If the type has changed since, raise `schema` and convert old values in upgrade()"
+            )
             raise InvalidArgument(
-                f"the stored state of {self.key.shown} does not fit {getattr(type, '__name__', type)}: {error}. Raise "
-                "`schema` of the component and convert old values in upgrade()"
+                f"the stored state of {self.key.shown} does not fit {name_of(type)}: {error}; {advice}"
             ) from None
         return result
 
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
         self.attempted_writes += 1
-        data = self.encode(value)
+        data, misfit = self.encode(value, self._expected)
+        if misfit:  # it may be deliberate: the program can read it as another type from now on
+            self.definition.warn_once(
+                f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
+                f"{name_of(self._expected)} and cannot be read that way again: {misfit}. Convert the value, unless "
+                "the program reads it as another type from now on",
+                about=f"type {name_of(self._expected)}",
+            )
         read_as, self._read_as = self._read_as, False
         if read_as and self.key.is_loaded and self.head().value:
             self.warn_of_dropped_fields(self.head().value[0], read_as, data)
@@ -168,10 +184,10 @@ class StateView(State):
             )
         return self.definition.state == "memory"
 
-    def encode(self, value: Any) -> bytes:
-        """Encode a value to be stored. Raises InvalidArgument."""
+    def encode(self, value: Any, expected: Any) -> tuple[bytes, str]:
+        """Return the bytes to store, and the reason if the expected type cannot read them. Raises InvalidArgument."""
         try:
-            return self.definition.extensions.codec.encode_state(value)
+            return self.definition.extensions.checks.encode_state(value, expected)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"the new state of {self.key.shown} cannot be encoded: {error}") from None
 
@@ -389,7 +405,13 @@ class _Map(StateMap[T]):
 
     async def put(self, key: str, value: T) -> None:
         self._view.attempted_writes += 1
-        view, data = self._view, self._view.encode(value)
+        view = self._view
+        data, misfit = view.encode(value, self._type)
+        if misfit:
+            raise InvalidArgument(
+                f"the item {key!r} does not fit the map {self._name!r} of {view.key.shown}, which holds "
+                f"{name_of(self._type)}: {misfit}. Convert the value, or pass its type to state.map()"
+            )
         if view._read_item is not None and view._read_item[0] == (self._name, key):
             view.warn_of_dropped_fields(view._read_item[1], self._type, data)
         await self._write(key, data)

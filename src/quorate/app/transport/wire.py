@@ -126,7 +126,8 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     """How many messages of this batch, from this one on, may have been running when a worker died."""
     still_open: tuple[int, ...] = ()
     is_for_message: bool = False
-    """See :class:`CallId` for these two."""
+    request_digest: bytes = b""
+    """See :class:`CallId` for these three."""
 
 
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
@@ -148,6 +149,8 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     """By the caller's monotonic clock. The worker learns from it how long the call has waited in buffers."""
     lowest_of_key: int = 0
     """See :class:`CallId`."""
+    signature: bytes = b""
+    """Of the caller's version of the method; see ``model/signatures.py``."""
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):

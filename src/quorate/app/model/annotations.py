@@ -1,0 +1,210 @@
+"""What an annotation consists of: the members of its unions, the items of its containers, the fields of its records.
+
+A *record* is a class with named fields: a dataclass, an attrs class, a struct, a pydantic model, a ``NamedTuple`` or a
+``TypedDict``. This module looks only at types, so its results can be computed once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import types
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import (
+    Annotated,
+    Any,
+    ClassVar,
+    Final,
+    Literal,
+    NamedTuple,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgspec
+
+from quorate.mapping import models
+
+__all__ = ["NO_DEFAULT", "Field", "ambiguities", "class_of", "fields_of", "is_record", "members", "name_of", "parts"]
+
+NO_DEFAULT: Final[Any] = object()
+_WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
+_READ_FROM_TEXT: Final = (date, time, timedelta, Decimal)
+_TEXT_MODULES: Final = ("uuid", "pathlib", "ipaddress", "pydantic.networks", "fractions")
+
+
+class Field(NamedTuple):
+    """A field of a record. ``key`` is its name in encoded data, or its position if the record is an array."""
+
+    name: str
+    key: str | int
+    annotation: Any
+    default: Any = NO_DEFAULT
+    factory: Callable[..., Any] | None = None
+    is_settable: bool = True
+    """False if decoding may leave it out: attrs' private fields, and those with ``init=False``."""
+
+
+def class_of(annotation: Any) -> Any:
+    """Return ``list`` for ``list[int]``."""
+    return get_origin(annotation) or annotation
+
+
+def name_of(annotation: Any) -> str:
+    """Return an annotation as a message shows it."""
+    return annotation.__name__ if isinstance(annotation, type) and not get_args(annotation) else str(annotation)
+
+
+def is_record(cls: Any) -> bool:
+    """Return whether a class has named fields."""
+    return isinstance(cls, type) and (
+        hasattr(cls, "__dataclass_fields__")
+        or hasattr(cls, "__struct_fields__")
+        or hasattr(cls, "__attrs_attrs__")
+        or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
+        or (issubclass(cls, dict) and hasattr(cls, "__total__"))
+        or models.is_model(cls)
+    )
+
+
+def members(annotation: Any) -> list[Any]:
+    """Return the members of a union, or else the type itself, without ``Annotated``, aliases and the like."""
+    origin = class_of(annotation)
+    if origin is Union or origin is types.UnionType:
+        return [member for argument in get_args(annotation) for member in members(argument)]
+    if get_args(annotation) and (origin is Annotated or getattr(origin, "_name", None) in _WRAPPERS):
+        return members(get_args(annotation)[0])
+    if isinstance(annotation, NewType):
+        return members(annotation.__supertype__)
+    if type(origin).__name__ == "TypeAliasType":  # typing_extensions has its own class
+        return members(_substitute(origin.__value__, origin.__type_params__, get_args(annotation)))
+    return [types.NoneType if annotation is None else annotation]
+
+
+def _substitute(annotation: Any, parameters: Sequence[Any], arguments: Sequence[Any]) -> Any:
+    """Replace the type variables in an annotation."""
+    chosen = dict(zip(parameters, arguments, strict=False))
+    if isinstance(annotation, TypeVar):
+        return chosen.get(annotation, Any)
+    if chosen and get_origin(annotation) and (variables := getattr(annotation, "__parameters__", ())):
+        return annotation[tuple(chosen.get(variable, Any) for variable in variables)]
+    return annotation
+
+
+def fields_of(annotation: Any) -> tuple[Field, ...]:
+    """Return the fields of a record, and nothing for another type."""
+    cls = class_of(annotation)
+    if not is_record(cls):
+        return ()
+    if cls is annotation:
+        return _fields(cls)
+    parameters, arguments = getattr(cls, "__parameters__", ()), get_args(annotation)
+    return tuple(one._replace(annotation=_substitute(one.annotation, parameters, arguments)) for one in _fields(cls))
+
+
+@functools.lru_cache(maxsize=4096)
+def _fields(cls: Any) -> tuple[Field, ...]:
+    if models.is_model(cls):
+        return tuple(_pydantic_field(name, info.annotation, info) for name, info in cls.model_fields.items())
+    hints: dict[str, Any] = {}
+    with contextlib.suppress(NameError, TypeError):  # decoding reports it
+        hints = {name: hint for name, hint in get_type_hints(cls).items() if class_of(hint) is not ClassVar}
+    return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _untyped_fields(cls, hints))
+
+
+def _pydantic_field(name: str, annotation: Any, info: Any) -> Field:
+    has_default = not info.is_required() and info.default_factory is None
+    return Field(name, name, annotation, info.default if has_default else NO_DEFAULT, info.default_factory)
+
+
+def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
+    if dataclasses.is_dataclass(cls):
+        for field in dataclasses.fields(cls):
+            if hasattr(field.default, "default_factory") and hasattr(field.default, "is_required"):
+                yield _pydantic_field(field.name, Any, field.default)
+                continue
+            default = NO_DEFAULT if field.default is dataclasses.MISSING else field.default
+            factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
+            yield Field(field.name, field.name, Any, default, factory, field.init)
+    elif hasattr(cls, "__attrs_attrs__"):
+        for one in cls.__attrs_attrs__:
+            factory = getattr(one.default, "factory", None)
+            default = NO_DEFAULT if factory or type(one.default).__name__ == "_Nothing" else one.default
+            yield Field(one.name, one.name, Any, default, factory, not one.name.startswith("_"))
+    elif hasattr(cls, "__struct_fields__"):
+        config = cls.__struct_config__
+        with contextlib.suppress(NameError, TypeError):
+            for position, info in enumerate(msgspec.structs.fields(cls), config.tag is not None):
+                default = NO_DEFAULT if info.default is msgspec.NODEFAULT else info.default
+                factory = None if info.default_factory is msgspec.NODEFAULT else info.default_factory
+                yield Field(info.name, position if config.array_like else info.encode_name, Any, default, factory)
+    elif issubclass(cls, tuple):
+        names, defaults = getattr(cls, "_fields"), getattr(cls, "_field_defaults")  # noqa: B009
+        yield from (Field(name, position, Any, defaults.get(name, NO_DEFAULT)) for position, name in enumerate(names))
+    else:
+        yield from (Field(name, name, Any) for name in hints)
+
+
+def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
+    """Yield the members at each place in an annotation, and whether pydantic decodes that place."""
+    places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation has a hash
+    while places:
+        place, is_pydantic = places.popleft()
+        kinds = members(place)
+        is_pydantic = is_pydantic or any(models.is_pydantic(class_of(kind)) for kind in kinds)
+        yield kinds, is_pydantic
+        for kind in kinds:
+            if class_of(kind) is Literal or not (get_args(kind) or is_record(kind)) or (kind, is_pydantic) in seen:
+                continue
+            seen.append((kind, is_pydantic))
+            if not is_record(class_of(kind)):
+                places += [(argument, is_pydantic) for argument in get_args(kind) if argument is not ...]
+            elif into_records or getattr(kind, "__pydantic_root_model__", False):
+                places += [(field.annotation, is_pydantic) for field in fields_of(kind)]
+
+
+def ambiguities(annotation: Any) -> Iterator[str]:
+    """Describe the unions in an annotation whose members look alike when encoded. msgspec itself refuses them."""
+    for kinds, is_pydantic in parts(annotation):
+        for first, second in itertools.combinations(kinds if is_pydantic else (), 2):
+            if _look_alike(first, second) or _look_alike(second, first):
+                yield f"{name_of(first)} | {name_of(second)}"
+
+
+def _look_alike(first: Any, second: Any) -> bool:
+    """Return whether some value of the first type is encoded like a value of the second."""
+    cls, other = class_of(first), class_of(second)
+    if not (isinstance(cls, type) and isinstance(other, type)):
+        return False
+    if issubclass(cls, Enum):
+        values = [member.value for member in cls]
+        if issubclass(other, Enum):
+            return any(member.value in values for member in other)
+        return any(type(value) is other for value in values)
+    if issubclass(cls, _READ_FROM_TEXT) or cls.__module__.startswith(_TEXT_MODULES):
+        return other is str or (cls, other) in ((Decimal, float), (Decimal, int), (datetime, date))
+    if is_record(cls) and is_record(other):
+        return _literals(first) == _literals(second) and _keys(first) == _keys(second)
+    if is_record(cls):
+        return issubclass(other, (list, tuple) if issubclass(cls, tuple) else Mapping)
+    arrays = (list, tuple, deque, Set)
+    return cls is not other and issubclass(cls, arrays) and issubclass(other, arrays)
+
+
+def _keys(record: Any) -> set[str | int]:
+    return {field.key for field in fields_of(record)}
+
+
+def _literals(record: Any) -> dict[str, Any]:
+    kinds = ((field.name, kind) for field in fields_of(record) for kind in members(field.annotation))
+    return {name: get_args(kind) for name, kind in kinds if class_of(kind) is Literal}

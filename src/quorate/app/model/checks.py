@@ -1,0 +1,141 @@
+"""Encodes values only if they can be read back as they are; see :mod:`fidelity` for what counts as a change."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.model.annotations import is_record, name_of
+from quorate.app.model.codec import Codec
+from quorate.app.model.fidelity import (
+    SCALARS,
+    contents,
+    find_changes,
+    has_defaultdict,
+    has_moved_keys,
+    is_equal,
+    may_change,
+)
+
+__all__ = ["DECODING_ERRORS", "Checks"]
+
+DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
+"""Of the data, and of a type for which there is no decoder."""
+_BUILT_IN: Final = (dict, list, tuple, set, frozenset)
+
+
+@final
+class _Reader:
+    """Reads values back as one type."""
+
+    def __init__(self, codec: Codec, annotation: Any) -> None:
+        self._codec = codec
+        self._annotation = annotation
+        self._decode = codec.decoder(annotation).decode
+        self._may_change = may_change(annotation)
+        self._trusts_equality = not has_defaultdict(annotation)
+
+    def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
+        """Return the bytes of a value, and whether they are read back as an equal one.
+
+        Raises DecodeError if the type cannot read them, and ValueError if it would change the value.
+        """
+        decoded = self._decode(data)
+        is_same = is_equal(value, decoded)
+        if not self._may_change or (is_same and self._trusts_equality):
+            return data, is_same
+        if not is_same and has_moved_keys(value):
+            data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
+            decoded = self._decode(data)
+        for change in find_changes(value, decoded, self._annotation):
+            raise ValueError(change)
+        return data, is_same
+
+
+@final
+class Checks:
+    """The checks of one codec."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self._encode = codec.encode
+        self._cached_reader = functools.lru_cache(maxsize=1024)(functools.partial(_Reader, codec))
+
+    def _reader(self, annotation: Any) -> _Reader:
+        try:
+            return self._cached_reader(annotation)
+        except TypeError:  # Annotated with something that has no hash
+            return _Reader(self._codec, annotation)
+
+    def encoder(self, annotation: Any) -> Callable[[Any], bytes]:
+        """Return the encoder for arguments or results of a type. For most types it has nothing to check."""
+        if not may_change(annotation):
+            return self._encode
+        reader = _Reader(self._codec, annotation)
+
+        def encode(value: Any) -> bytes:
+            data = self._encode(value)
+            if type(value) is msgspec.Raw:  # a result that has been checked
+                return data
+            try:
+                return reader.check(value, data)[0]
+            except msgspec.DecodeError:  # the receiver reports that, unless its version of the type can read it
+                return data
+
+        return encode
+
+    def encode_untyped(self, value: Any) -> bytes:
+        """Encode a value as the only argument of a function whose annotation is not known here."""
+        data = self._encode(value)
+        if is_record(type(value)):
+            with contextlib.suppress(*DECODING_ERRORS):  # the function may declare a type that can read it
+                data = self._reader(type(value)).check(value, data)[0]
+        return self._encode((msgspec.Raw(data),))
+
+    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
+        """Return the bytes of a value to be stored, and the reason if the ``expected`` type cannot read them.
+
+        Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
+        """
+        data, cls, misfit = self._encode(value), type(value), ""
+        if cls in SCALARS and (cls is expected or expected is Any):
+            return data, ""
+        if expected is not Any:
+            try:
+                data, is_same = self._reader(expected).check(value, data)
+                if is_same:
+                    return data, ""
+            except DECODING_ERRORS as error:
+                misfit = str(error)
+        return self._check_own_types(value, data), misfit
+
+    def _check_own_types(self, value: Any, data: bytes) -> bytes:
+        if is_record(type(value)):
+            return self._check_as(type(value), type(value), value, data)
+        groups: dict[type, list[Any]] = {}
+        for part in contents(value, into_records=False):
+            if type(part) not in _BUILT_IN:
+                groups.setdefault(type(part), []).append(part)
+        has_moved = OrderedDict in groups and has_moved_keys(value)
+        for cls, group in groups.items():
+            if is_record(cls) or self._codec.is_custom(cls):
+                encoded = self._encode(group)
+                has_moved |= self._check_as(cls, list[cls], group, encoded) != encoded  # type: ignore[valid-type]
+        return self._encode(copy.deepcopy(value)) if has_moved else data
+
+    def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
+        try:
+            data, is_same = self._reader(annotation).check(value, data)
+        except DECODING_ERRORS as error:
+            raise ValueError(
+                f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
+            ) from None
+        if not is_same:  # a field of type Any may hold a model
+            self._codec.encode_validated(value)
+        return data
