@@ -15,7 +15,7 @@ import quorate.app as q
 from app.rig import PATIENCE, Counter, Gate, rigged, until
 from quorate import Overloaded, RequestTimeout
 from quorate.app.calling import caller
-from quorate.app.hosting import activation, admission, capacity, dispatcher, host, turns, watchdog
+from quorate.app.hosting import activation, admission, capacity, dispatcher, host, key_queue, turns, watchdog
 from quorate.app.hosting.admission import Durations, Flood
 from quorate.app.model import exceptions
 from quorate.app.state import window
@@ -27,8 +27,8 @@ from quorate.app.transport.wire import Call
 @pytest.fixture(autouse=True)
 def _wide_margin(monkeypatch):
     """Refuse so early that the answer reaches its caller on a slow machine too."""
-    monkeypatch.setattr(turns, "MARGIN_SECONDS", PATIENCE)
-    monkeypatch.setattr(turns, "MARGIN_SHARE", 0.8)
+    monkeypatch.setattr(key_queue, "MARGIN_SECONDS", PATIENCE)
+    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.8)
 
 
 def declare(rig, **options):
@@ -226,6 +226,10 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
         with pytest.raises(Overloaded, match="all 32 threads"):
             await Slow.at("late", timeout=2).work()
         assert await Quick.at("a").work() == "done"
+        refused = asyncio.ensure_future(Slow.at("late", timeout=2).work())
+        assert await Slow.at("late").get() == 0, "the key does not go on waiting for a thread"
+        with pytest.raises(Overloaded):
+            await refused
     finally:
         release.set()
     await calls
@@ -234,22 +238,26 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
 
 @rigged
 async def test_threads_that_call_their_own_component_do_not_wait_for_each_other(rig):
-    barrier = threading.Barrier(capacity.THREADS, timeout=PATIENCE)
+    barrier = threading.Barrier(capacity.THREADS + 1, timeout=PATIENCE)
 
     @rig.app.sharded(slots=1)
     class Tree(Counter):
         @q.call
         def parent(self) -> int:
             barrier.wait()
-            return q.wait(Tree.at(f"child of {self.key}").child())
+            return q.wait(Tree.at("hub").child())
 
         @q.call
         def child(self) -> int:
             return 1
 
     await rig.start()
-    parents = (Tree.at(str(number), timeout=600).parent() for number in range(capacity.THREADS))
-    assert sum(await asyncio.gather(*parents)) == capacity.THREADS
+    parents = asyncio.gather(*(Tree.at(str(number)).parent() for number in range(capacity.THREADS)))
+    await until(lambda: barrier.n_waiting, capacity.THREADS)
+    outside = asyncio.ensure_future(Tree.at("hub").child())
+    await until(lambda: any(one._line for one in rig.worker.host.activations()))
+    await asyncio.to_thread(barrier.wait)
+    assert sum(await parents) + await outside == capacity.THREADS + 1
 
 
 @rigged
@@ -367,6 +375,32 @@ async def test_calls_overtake_slow_messages_and_messages_keep_their_turn_among_c
     assert started[-1] == "message"
 
 
+@rigged
+async def test_message_gets_its_share_of_a_key_with_a_deep_queue(rig, monkeypatch):
+    monkeypatch.setattr(key_queue, "MESSAGE_WAIT_SECONDS", 0)
+    desk, gate, started = declare(rig)
+    await rig.start()
+    first = await occupy(desk, gate)
+    for _ in range(50):
+        await desk.at("a").note("cast")
+    await desk.at("sender").post(1, 0)
+    await until(lambda: bool(activation_of(rig).messages))
+    gate.open()
+    await first
+    await until(lambda: len(started), 52)
+    assert started[1] == "message"
+
+
+@rigged
+async def test_time_that_an_invocation_has_claimed_and_not_used_is_given_back(rig):
+    desk, _, _ = declare(rig)
+    await rig.start()
+    durations = rig.worker.host._methods["Desk.receive"][1].durations
+    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+        durations.add(0.0, 0.0, 1000, time.monotonic())
+    await asyncio.gather(*(desk.at(str(key)).receive("quick") for key in range(20)))
+
+
 def test_estimates_ignore_rare_slow_calls():
     durations = Durations()
     for number in range(1000):
@@ -384,7 +418,7 @@ def test_burst_that_is_too_large_is_not_a_flood():
 
 @rigged
 async def test_calls_wait_only_briefly_during_a_flood(rig, monkeypatch):
-    monkeypatch.setattr(turns, "MARGIN_SHARE", 0.0)
+    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.0)
     desk, gate, _ = declare(rig)
     await rig.start()
     first = await occupy(desk, gate)

@@ -32,8 +32,15 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
     headers: dict[str, str] | None = None
     failures: int = 0
     error: str = ""
+    is_overtaken: bool = False
+    """Whether an operator has retried it although later messages had been handled."""
     signature: bytes = b""
     """Of the method in the version that sent it, which need not be the one that delivers it."""
+
+    def encode(self) -> bytes:
+        """Return the stored form. The last two fields are left out if they are not set."""
+        is_extended = self.is_overtaken or self.signature
+        return msgspec.msgpack.encode(self if is_extended else msgspec.structs.astuple(self)[:-2])
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
