@@ -143,7 +143,7 @@ def routes(annotation):
     checks = Checks(codec)
 
     def store(value, expected):
-        data, misfit = checks.encode_state(value, expected)
+        data, misfit, _ = checks.encode_state(value, expected)
         if misfit:
             raise InvalidArgument(misfit)
         return lambda: codec.decode(data, annotation)
@@ -184,6 +184,8 @@ def try_seeds(seeds):
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-@pytest.mark.parametrize("seeds", [range(300), pytest.param(range(300, 6000), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [[*range(300), 2111, 3583, 4818], pytest.param(range(300, 12_000), marks=pytest.mark.long)], ids=len
+)
 def test_value_comes_back_equal_or_is_refused(seeds):
     try_seeds(seeds)

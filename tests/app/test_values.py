@@ -149,6 +149,20 @@ def test_containers_and_excluded_fields_come_back():
     in_component(scenario)
 
 
+def test_each_get_returns_its_own_copy_of_the_last_put():
+    async def scenario(state):
+        for number in range(3):
+            await state.get(list[Created], default=[])
+            await state.put(value := [Created(number)])
+            value.clear()
+            (await state.get(list[Created], default=[])).clear()
+            assert await state.get(list[Created], default=[]) == [Created(number)]
+        await state.put([Created(5)])
+        assert await state.get(list[Deleted], default=[]) == [Deleted(5)]
+
+    in_component(scenario)
+
+
 def test_value_of_another_type_than_was_read_warns_and_the_later_error_names_the_cause(caplog):
     async def scenario(state):
         await state.put(await state.get(int, default=100))

@@ -119,7 +119,7 @@ def _excluded_fields(cls: Any) -> dict[str, Any]:
         hints = get_type_hints(cls, include_extras=True)
     except (NameError, TypeError):
         hints = {}
-    excluded = {}
+    excluded: dict[str, Any] = {}
     for field in dataclasses.fields(cls):
         marks = (field.default, *getattr(hints.get(field.name, field.type), "__metadata__", ()))
         for mark in (*marks, SimpleNamespace(**{str(name): item for name, item in field.metadata.items()})):

@@ -156,12 +156,12 @@ def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
 
 
 def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
-    """Yield the members at each place in an annotation, and whether pydantic decodes that place."""
+    """Yield the members at each place in an annotation, and whether pydantic may decode that place."""
     places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation has a hash
     while places:
         place, is_pydantic = places.popleft()
         kinds = members(place)
-        is_pydantic = is_pydantic or any(models.is_pydantic(class_of(kind)) for kind in kinds)
+        is_pydantic = is_pydantic or _names_pydantic(kinds, [])
         yield kinds, is_pydantic
         for kind in kinds:
             if class_of(kind) is Literal or not (get_args(kind) or is_record(kind)) or (kind, is_pydantic) in seen:
@@ -171,6 +171,18 @@ def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[
                 places += [(argument, is_pydantic) for argument in get_args(kind) if argument is not ...]
             elif into_records or getattr(kind, "__pydantic_root_model__", False):
                 places += [(field.annotation, is_pydantic) for field in fields_of(kind)]
+
+
+def _names_pydantic(kinds: list[Any], seen: list[Any]) -> bool:
+    """The codec leaves a whole annotation to pydantic if it names one of its types and msgspec cannot decode it."""
+    for kind in kinds:
+        if models.is_pydantic(class_of(kind)):
+            return True
+        if class_of(kind) is not Literal and kind not in seen:
+            seen.append(kind)
+            if any(_names_pydantic(members(argument), seen) for argument in get_args(kind)):
+                return True
+    return False
 
 
 def ambiguities(annotation: Any) -> Iterator[str]:

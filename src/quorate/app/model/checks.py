@@ -19,6 +19,7 @@ from quorate.app.model.fidelity import (
     find_changes,
     has_defaultdict,
     has_moved_keys,
+    has_untyped_parts,
     is_equal,
     may_change,
 )
@@ -34,28 +35,31 @@ _BUILT_IN: Final = (dict, list, tuple, set, frozenset)
 class _Reader:
     """Reads values back as one type."""
 
-    def __init__(self, codec: Codec, annotation: Any) -> None:
+    def __init__(self, codec: Codec, annotation: Any, decoder: msgspec.msgpack.Decoder[Any] | None = None) -> None:
         self._codec = codec
         self._annotation = annotation
-        self._decode = codec.decoder(annotation).decode
+        self._decode = (decoder or codec.decoder(annotation)).decode
         self._may_change = may_change(annotation)
+        self._is_exact = not self._may_change and not has_untyped_parts(annotation)
         self._trusts_equality = not has_defaultdict(annotation)
 
-    def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
-        """Return the bytes of a value, and whether they are read back as an equal one.
+    def check(self, value: Any, data: bytes) -> tuple[bytes, Any, bool]:
+        """Return the bytes of a value, its decoded copy, and whether there is nothing left to check.
 
-        Raises DecodeError if the type cannot read them, and ValueError if it would change the value.
+        Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
+        if self._is_exact:  # comparing dataclasses takes longer than decoding them
+            return data, decoded, True
         is_same = is_equal(value, decoded)
         if not self._may_change or (is_same and self._trusts_equality):
-            return data, is_same
+            return data, decoded, is_same
         if not is_same and has_moved_keys(value):
             data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
             decoded = self._decode(data)
         for change in find_changes(value, decoded, self._annotation):
             raise ValueError(change)
-        return data, is_same
+        return data, decoded, is_same
 
 
 @final
@@ -73,11 +77,11 @@ class Checks:
         except TypeError:  # Annotated with something that has no hash
             return _Reader(self._codec, annotation)
 
-    def encoder(self, annotation: Any) -> Callable[[Any], bytes]:
+    def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
         """Return the encoder for arguments or results of a type. For most types it has nothing to check."""
         if not may_change(annotation):
             return self._encode
-        reader = _Reader(self._codec, annotation)
+        reader = _Reader(self._codec, annotation, decoder)
 
         def encode(value: Any) -> bytes:
             data = self._encode(value)
@@ -98,22 +102,23 @@ class Checks:
                 data = self._reader(type(value)).check(value, data)[0]
         return self._encode((msgspec.Raw(data),))
 
-    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
-        """Return the bytes of a value to be stored, and the reason if the ``expected`` type cannot read them.
+    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str, Any]:
+        """Return the bytes of a value to be stored, the reason if the ``expected`` type cannot read them, and the copy
+        that it has read, or None.
 
         Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
         """
         data, cls, misfit = self._encode(value), type(value), ""
         if cls in SCALARS and (cls is expected or expected is Any):
-            return data, ""
+            return data, "", None
         if expected is not Any:
             try:
-                data, is_same = self._reader(expected).check(value, data)
-                if is_same:
-                    return data, ""
+                data, decoded, is_done = self._reader(expected).check(value, data)
+                if is_done and (type(decoded) is cls or not is_record(cls)):
+                    return data, "", decoded
             except DECODING_ERRORS as error:
                 misfit = str(error)
-        return self._check_own_types(value, data), misfit
+        return self._check_own_types(value, data), misfit, None
 
     def _check_own_types(self, value: Any, data: bytes) -> bytes:
         if is_record(type(value)):
@@ -131,11 +136,11 @@ class Checks:
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:
-            data, is_same = self._reader(annotation).check(value, data)
+            data, _, is_done = self._reader(annotation).check(value, data)
         except DECODING_ERRORS as error:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
             ) from None
-        if not is_same:  # a field of type Any may hold a model
+        if not is_done:  # a field of type Any may hold a model
             self._codec.encode_validated(value)
         return data

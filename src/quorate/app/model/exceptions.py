@@ -237,7 +237,9 @@ def _type_of(source: str, types: dict[str, Any]) -> Any:
     module, colon, path = source.partition(":")
     if not colon:
         return types.get(source, Any)
-    cls = functools.reduce(lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module))
+    cls: Any = functools.reduce(
+        lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module)
+    )
     return cls if isinstance(cls, enum.EnumMeta) or any(cls is known for known in _VALUE_CLASSES) else Any
 
 
@@ -248,7 +250,7 @@ def _has_same_classes(value: Any, copy: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
+def _attribute_types(cls: Any) -> dict[str, Any]:
     """Return the annotations of a class, of the parameters of its constructors, and of its properties."""
     types: dict[str, Any] = {}
     for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):

@@ -8,13 +8,22 @@ field that decoding does not set.
 from __future__ import annotations
 
 import types
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, TypeVar, get_args
 
 from quorate.app.model.annotations import class_of, fields_of, is_record, members, parts
 
-__all__ = ["SCALARS", "contents", "find_changes", "has_defaultdict", "has_moved_keys", "is_equal", "may_change"]
+__all__ = [
+    "SCALARS",
+    "contents",
+    "find_changes",
+    "has_defaultdict",
+    "has_moved_keys",
+    "has_untyped_parts",
+    "is_equal",
+    "may_change",
+]
 
 SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, types.NoneType})
 _COLLECTIONS: Final = (list, tuple, deque, set, frozenset)
@@ -26,7 +35,7 @@ def may_change(annotation: Any) -> bool:
         classes = [class_of(kind) for kind in kinds if kind is not types.NoneType]
         if is_pydantic and len(classes) > 1 and not all(cls in SCALARS or cls is Literal for cls in classes):
             return True
-        if OrderedDict in classes or defaultdict in classes:
+        if any(cls in classes for cls in (Counter, OrderedDict, defaultdict)):
             return True
         if any(not field.is_settable for kind in kinds for field in fields_of(kind)):
             return True
@@ -36,6 +45,12 @@ def may_change(annotation: Any) -> bool:
 def has_defaultdict(annotation: Any) -> bool:
     """Return whether equality is not enough for a type: it ignores the factory of a ``defaultdict``."""
     return any(class_of(kind) is defaultdict for kinds, _ in parts(annotation) for kind in kinds)
+
+
+def has_untyped_parts(annotation: Any) -> bool:
+    """Return whether a type accepts anything somewhere, so that reading a value as that type proves little."""
+    untyped = (Any, object, dict, list, tuple, set, frozenset)
+    return any(kind in untyped or isinstance(kind, TypeVar) for kinds, _ in parts(annotation) for kind in kinds)
 
 
 def is_equal(value: Any, copy: Any) -> bool:

@@ -232,8 +232,8 @@ class Method:
             self.exact_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             self._result: Final = codec.decoder(result)
             types, checks = [hints.get(name, Any) for name in self._names], Checks(codec)
-            self._encode_arguments: Final = checks.encoder(tuple[tuple(types)])  # type: ignore[misc]
-            self.encode_result: Final = checks.encoder(result)
+            self._encode_arguments: Final = checks.encoder(tuple[tuple(types)], self.exact_arguments)  # type: ignore[misc]
+            self.encode_result: Final = checks.encoder(result, self._result)
         except (NameError, TypeError) as error:
             if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
                 raise ConfigError("; ".join(problems)) from None
