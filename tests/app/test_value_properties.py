@@ -143,7 +143,7 @@ def routes(annotation):
     checks = Checks(codec)
 
     def store(value, expected):
-        data, misfit, _ = checks.encode_state(value, expected)
+        data, misfit = checks.encode_state(value, expected)
         if misfit:
             raise InvalidArgument(misfit)
         return lambda: codec.decode(data, annotation)

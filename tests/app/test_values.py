@@ -99,6 +99,7 @@ REFUSED = [
     (holder(date)(datetime(2026, 1, 2, 3)), "Holder could not read this value back"),
     (holder(int)(100 * 1.19), "Expected `int`, got `float`"),
     ({"a": [holder(int)(None)]}, "Holder could not read"),
+    (holder(list[Created | None])([None, Created("1")]), r"got `str` - at `\$.item\[1\].id`"),
     (holder(UUID | str)("a"), "more than one str-like type"),
     (holder(defaultdict[str, int])(defaultdict(lambda: 5)), "would lose its default_factory"),
     (holder(Any)(Event(change=Deleted(1))), "Deleted would be read back as Created"),
@@ -145,20 +146,6 @@ def test_containers_and_excluded_fields_come_back():
                 await state.put(value)
                 assert await state.get(kind, default=None) == value
         assert (await state.get(list[cls], default=None))[0].item[UUID(int=2)]["new"] == []
-
-    in_component(scenario)
-
-
-def test_each_get_returns_its_own_copy_of_the_last_put():
-    async def scenario(state):
-        for number in range(3):
-            await state.get(list[Created], default=[])
-            await state.put(value := [Created(number)])
-            value.clear()
-            (await state.get(list[Created], default=[])).clear()
-            assert await state.get(list[Created], default=[]) == [Created(number)]
-        await state.put([Created(5)])
-        assert await state.get(list[Deleted], default=[]) == [Deleted(5)]
 
     in_component(scenario)
 

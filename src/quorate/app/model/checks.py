@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 import functools
+import types
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, Final, final
+from typing import Any, Final, Union, final, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from quorate.app.model.annotations import is_record, name_of
+from quorate.app.model.annotations import class_of, is_record, members, name_of
 from quorate.app.model.codec import Codec
 from quorate.app.model.fidelity import (
     SCALARS,
@@ -31,6 +33,27 @@ DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
 _BUILT_IN: Final = (dict, list, tuple, set, frozenset)
 
 
+def _with_structs(annotation: Any, outer: tuple[Any, ...] = ()) -> Any:
+    """Return a type that accepts the same data, with structs for plain dataclasses: they decode much faster."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin in (Union, types.UnionType):
+        return Union[tuple(_with_structs(member, outer) for member in arguments)]  # noqa: UP007
+    if origin in (list, tuple) and arguments:
+        return origin[tuple(_with_structs(item, outer) for item in arguments)]
+    if origin is dict and arguments:
+        return origin[arguments[0], _with_structs(arguments[1], outer)]
+    is_plain = origin is None and dataclasses.is_dataclass(annotation) and not hasattr(annotation, "__post_init__")
+    if not is_plain or annotation in outer or hasattr(annotation, "__orig_bases__"):
+        return annotation
+    hints = get_type_hints(annotation, include_extras=True)
+    fields: list[Any] = [
+        (field.name, _with_structs(hints[field.name], (*outer, annotation)))
+        + (() if field.default is field.default_factory is dataclasses.MISSING else (None,))
+        for field in dataclasses.fields(annotation)
+    ]
+    return msgspec.defstruct(name_of(annotation), fields, kw_only=True, gc=False)
+
+
 @final
 class _Reader:
     """Reads values back as one type."""
@@ -42,24 +65,30 @@ class _Reader:
         self._may_change = may_change(annotation)
         self._is_exact = not self._may_change and not has_untyped_parts(annotation)
         self._trusts_equality = not has_defaultdict(annotation)
+        self.classes: Final = [class_of(kind) for kind in members(annotation)]
+        if self._is_exact and decoder is None:
+            with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
+                structs = _with_structs(annotation)
+                if codec.adapt(structs) is structs:  # or else pydantic decodes it, which does not know structs
+                    self._decode = codec.decoder(structs).decode
 
-    def check(self, value: Any, data: bytes) -> tuple[bytes, Any, bool]:
-        """Return the bytes of a value, its decoded copy, and whether there is nothing left to check.
+    def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
+        """Return the bytes of a value, and whether there is nothing left to check.
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
         if self._is_exact:  # comparing dataclasses takes longer than decoding them
-            return data, decoded, True
+            return data, True
         is_same = is_equal(value, decoded)
         if not self._may_change or (is_same and self._trusts_equality):
-            return data, decoded, is_same
+            return data, is_same
         if not is_same and has_moved_keys(value):
             data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
             decoded = self._decode(data)
         for change in find_changes(value, decoded, self._annotation):
             raise ValueError(change)
-        return data, decoded, is_same
+        return data, is_same
 
 
 @final
@@ -102,23 +131,23 @@ class Checks:
                 data = self._reader(type(value)).check(value, data)[0]
         return self._encode((msgspec.Raw(data),))
 
-    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str, Any]:
-        """Return the bytes of a value to be stored, the reason if the ``expected`` type cannot read them, and the copy
-        that it has read, or None.
+    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
+        """Return the bytes of a value to be stored, and the reason if the ``expected`` type cannot read them.
 
         Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
         """
         data, cls, misfit = self._encode(value), type(value), ""
         if cls in SCALARS and (cls is expected or expected is Any):
-            return data, "", None
+            return data, ""
         if expected is not Any:
             try:
-                data, decoded, is_done = self._reader(expected).check(value, data)
-                if is_done and (type(decoded) is cls or not is_record(cls)):
-                    return data, "", decoded
+                reader = self._reader(expected)
+                data, is_done = reader.check(value, data)
+                if is_done and (cls in reader.classes or not is_record(cls)):
+                    return data, ""
             except DECODING_ERRORS as error:
                 misfit = str(error)
-        return self._check_own_types(value, data), misfit, None
+        return self._check_own_types(value, data), misfit
 
     def _check_own_types(self, value: Any, data: bytes) -> bytes:
         if is_record(type(value)):
@@ -136,7 +165,7 @@ class Checks:
 
     def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
         try:
-            data, _, is_done = self._reader(annotation).check(value, data)
+            data, is_done = self._reader(annotation).check(value, data)
         except DECODING_ERRORS as error:
             raise ValueError(
                 f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"

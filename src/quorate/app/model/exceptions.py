@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
@@ -94,6 +94,7 @@ class Exceptions:
         self._second = 0
         self._tracebacks: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
+        self._types_of: Callable[..., dict[str, Any]] = functools.cache(_attribute_types)
 
     def declare(self, cls: type[Exception]) -> None:
         """Add a class. Raises ConfigError."""
@@ -161,7 +162,7 @@ class Exceptions:
         The source is another annotated name of the class, or ``module:class``. Hints travel among the names of classes,
         where callers of Quorate 0.2 ignore them.
         """
-        types = _attribute_types(cls)
+        types = self._types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
             if type(value) in SCALARS and name in attributes and types.get(name, Any) in (Any, type(value)):
                 continue
@@ -200,7 +201,7 @@ class Exceptions:
         while inspect.isfunction(base.__new__):  # one that is written in Python may need arguments
             base = base.__base__
         error: Exception = base.__new__(cls)
-        types = _attribute_types(cls)
+        types = self._types_of(cls)
         values: dict[str, Any] = {}
 
         def decode(name: str, data: msgspec.Raw) -> Any:
@@ -249,8 +250,7 @@ def _has_same_classes(value: Any, copy: Any) -> bool:
     return ours == theirs
 
 
-@functools.lru_cache(maxsize=1024)
-def _attribute_types(cls: Any) -> dict[str, Any]:
+def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
     """Return the annotations of a class, of the parameters of its constructors, and of its properties."""
     types: dict[str, Any] = {}
     for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):

@@ -50,11 +50,9 @@ class StateView(State):
 
     __slots__ = (
         "_changes",
-        "_copy",
         "_ended",
         "_expected",
         "_failures",
-        "_has_read",
         "_memory",
         "_on_stale",
         "_owner",
@@ -88,10 +86,6 @@ class StateView(State):
         """The type as which the value was read; False once this instance has replaced it."""
         self._expected: Any = Any
         """The type that the last get() asked for."""
-        self._has_read = False
-        """Whether get() has been called since the last put(). If so, it will probably follow the next one too."""
-        self._copy: tuple[msgspec.Raw, Any, Any] | None = None
-        """The bytes, the type and the result of the check in the last put(). It saves the next get() the decoding."""
         self._read_item: tuple[tuple[str, str], bytes] | None = None
         """The map, the key and the bytes of the item that was read last."""
         self._ended: asyncio.Event | None = None
@@ -101,7 +95,7 @@ class StateView(State):
     async def get(self, type: type[T], *, default: T) -> T:
         """See :class:`State`."""
         cls, codec = self.definition.cls, self.definition.extensions.codec
-        self._expected, self._has_read = type, True
+        self._expected = type
         if self.definition.state != "store" and self._is_in_memory():
             schema, value = cls.schema, self._memory
         else:
@@ -122,8 +116,7 @@ class StateView(State):
             )
         try:
             if schema == cls.schema:
-                copy, self._copy = self._copy, None
-                result: T = copy[2] if copy and copy[:2] == (value[0], type) else codec.decode(value[0], type)
+                result: T = codec.decode(value[0], type)
                 if self._read_as is not False:
                     self._read_as = type
             else:
@@ -143,9 +136,7 @@ class StateView(State):
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
         self.attempted_writes += 1
-        data, misfit, copy = self.encode(value, self._expected)
-        self._copy = (msgspec.Raw(data), self._expected, copy) if copy is not None and self._has_read else None
-        self._has_read = False
+        data, misfit = self.encode(value, self._expected)
         if misfit:  # it may be deliberate: the program can read it as another type from now on
             self.definition.warn_once(
                 f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
@@ -194,7 +185,7 @@ class StateView(State):
             )
         return self.definition.state == "memory"
 
-    def encode(self, value: Any, expected: Any) -> tuple[bytes, str, Any]:
+    def encode(self, value: Any, expected: Any) -> tuple[bytes, str]:
         """Encode a value to be stored; see :meth:`Checks.encode_state`. Raises InvalidArgument."""
         try:
             return self.definition.extensions.checks.encode_state(value, expected)
@@ -416,7 +407,7 @@ class _Map(StateMap[T]):
     async def put(self, key: str, value: T) -> None:
         self._view.attempted_writes += 1
         view = self._view
-        data, misfit, _ = view.encode(value, self._type)
+        data, misfit = view.encode(value, self._type)
         if misfit:
             raise InvalidArgument(
                 f"the item {key!r} does not fit the map {self._name!r} of {view.key.shown}, which holds "
