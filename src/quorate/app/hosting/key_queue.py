@@ -76,6 +76,8 @@ class KeyQueue:
         self._idle: asyncio.Event | None = None
         self._chain = (state.key.shown,)
         self._extensions = state.definition.extensions
+        if facilities.used is not None:
+            facilities.used[self] = None
 
     def __repr__(self) -> str:
         return self._chain[0]
@@ -107,6 +109,8 @@ class KeyQueue:
 
         Raises Overloaded if it cannot finish in time, or if too many wait.
         """
+        if self.facilities.used is not None:
+            self.facilities.used[self] = None
         line = invocation.line
         is_prompt = (
             self.is_open
