@@ -34,10 +34,13 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
     error: str = ""
     is_overtaken: bool = False
     """Whether an operator has retried it although later messages had been handled."""
+    signature: bytes = b""
+    """Of the method in the version that sent it, which need not be the one that delivers it."""
 
     def encode(self) -> bytes:
-        """Return the stored form. The last field is left out if it is not set."""
-        return msgspec.msgpack.encode(self if self.is_overtaken else msgspec.structs.astuple(self)[:-1])
+        """Return the stored form. The last two fields are left out if they are not set."""
+        is_extended = self.is_overtaken or self.signature
+        return msgspec.msgpack.encode(self if is_extended else msgspec.structs.astuple(self)[:-2])
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
