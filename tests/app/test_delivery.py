@@ -97,8 +97,12 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     await sender.at("unrelated").post("Slow", "quick", [1])
     await until(Slow.at("quick").numbers, [1])
     chores = rig.worker.host.courier
-    assert len(chores._waiting) <= 40
-    assert len(chores._running) <= 4 * courier.BUDGETS["message"][1] + 1
+    sizes = [backlog.size for backlog in chores._backlogs.values()]
+    assert max(sizes) <= 40
+    assert len(chores._waiting) == sum(sizes)
+    routes = sum(backlog.running for (task, _), backlog in chores._backlogs.items() if task == "route")
+    assert routes <= courier.BUDGETS["route"][1]
+    assert len(chores._running) - routes <= 4 * courier.BUDGETS["message"][1] + 1
     gate.open()
     await until(lambda: count_waiting(rig), 0)
     received = [number for key in "abcd" for number in await Slow.at(key).numbers()]

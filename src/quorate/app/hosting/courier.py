@@ -263,8 +263,10 @@ class Courier:
             else:
                 backlog.starting -= 1
         if isinstance(queue.receiver, Address):
-            is_quick = now - began < WINDOW_SECONDS
-            queue.window = min(2 * queue.window, WINDOW_MAX) if is_quick else max(queue.window // 2, 1)
+            if now - began >= WINDOW_SECONDS:
+                queue.window = max(queue.window // 2, 1)
+            elif isinstance(verdict, Done):
+                queue.window = min(2 * queue.window, WINDOW_MAX)
         if not isinstance(verdict, Routed):
             self._urgent.discard(chore)
         self._follow(verdict, task, queue, chore, is_due_again)
