@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 import attrs
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, create_model
+from pydantic import AfterValidator, BaseModel, Field, create_model
 
 import quorate.aio
 import quorate.app as q
@@ -146,6 +146,42 @@ def test_containers_and_excluded_fields_come_back():
                 await state.put(value)
                 assert await state.get(kind, default=None) == value
         assert (await state.get(list[cls], default=None))[0].item[UUID(int=2)]["new"] == []
+
+    in_component(scenario)
+
+
+@dataclasses.dataclass
+class Cart:
+    prices: list[int]
+    total: int = dataclasses.field(default=0, init=False)
+    count: int = dataclasses.field(init=False)
+
+    def __post_init__(self):
+        self.total = sum(self.prices)
+        self.recount()
+
+    def recount(self):
+        self.count = len(self.prices)
+
+
+class Entry(BaseModel):
+    rank: int
+    item: int | list[int]
+
+
+class Ranking(BaseModel):
+    entries: Annotated[list[Entry], AfterValidator(lambda entries: sorted(entries, key=lambda entry: entry.rank))]
+
+
+def test_value_that_its_own_class_computes_or_sorts_again_is_accepted():
+    cart, ranking = Cart([3]), Ranking(entries=[Entry(rank=2, item=1)])
+    cart.prices.clear()
+    ranking.entries.append(Entry(rank=1, item=[2]))
+
+    async def scenario(state):
+        for value, expected in (cart, Cart([])), (ranking, Ranking(entries=ranking.entries)):
+            await state.map("items", type(value)).put("a", value)
+            assert await state.map("items", type(value)).get("a") == expected
 
     in_component(scenario)
 
@@ -303,9 +339,15 @@ def test_declared_error_keeps_the_types_of_its_attributes(error):
     assert (str(copy), repr(copy.args), repr(vars(copy))) == (str(error), repr(error.args), repr(vars(error)))
 
 
-def test_declared_error_that_could_not_be_shown_arrives_as_call_failed(caplog):
-    assert travel(Opaque(Created(1))) is None
-    assert "Opaque arrives as CallFailed" in caplog.text
+def test_declared_error_whose_text_needs_a_lost_class_keeps_its_own_class_and_its_text():
+    copy = travel(Opaque(Created(1)))
+    assert isinstance(copy, Opaque)
+    assert (str(copy), repr(copy)) == ("1", "Opaque({'id': 1})")
+
+
+def test_attribute_that_arrives_as_plain_data_is_logged(caplog):
+    assert travel(Unannotated([Color.RED], 1, 2, 3)).code == ["red"]
+    assert "the attribute code of Unannotated arrives as plain data: annotate it" in caplog.text
 
 
 def test_decimal_inside_a_json_setting_keeps_its_digits():

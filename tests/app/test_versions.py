@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import enum
 from pathlib import Path
 from typing import Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
@@ -223,3 +224,76 @@ def test_message_with_a_subclass_does_not_wait_for_a_version_that_takes_its_fiel
     data = sender.encode_message((create_model("Rush", __base__=Order, days=int)(cents=1, days=2),), {})
     assert "drops value.days" in caplog.text
     assert method(create_model("Order", cents=int, note=(str, ""))).receive_arguments(data, sender.signature)
+
+
+class Early(BaseModel):
+    lines: "list[NewLine]"
+
+
+class EarlyAndOld(BaseModel):
+    lines: "list[Order]"
+
+
+class NewLine(Order):
+    currency: str = "EUR"
+
+
+def test_model_that_names_a_class_before_its_definition_is_checked():
+    sender = method(Early)  # before pydantic has completed the model for its first instance
+    receiver = method(EarlyAndOld)
+    assert receiver.receive_arguments(sender.encode_arguments((Early(lines=[NewLine(cents=3)]),), {}), sender.signature)
+    data = sender.encode_arguments((Early(lines=[NewLine(cents=3, currency="JPY")]),), {})
+    with pytest.raises(Unsupported, match=r"value\.lines\.currency"):
+        receiver.receive_arguments(data, sender.signature)
+
+
+def test_generated_value_beside_a_validator_does_not_pass_for_the_use_of_a_field():
+    class Stamped(Order):
+        id: UUID = Field(default_factory=uuid4)
+        _secret: UUID = pydantic.PrivateAttr(default_factory=uuid4)
+
+        @pydantic.model_validator(mode="after")
+        def accept(self):
+            return self
+
+    with pytest.raises(Unsupported, match=r"value\.currency"):
+        transfer(NewLine(cents=3, currency="JPY"), NewLine, Stamped)
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+def test_defaults_without_an_order_or_an_equal_and_with_enums_may_be_dropped():
+    class Richer(Order):
+        roles: set[int] = Field(default_factory=lambda: {0, 8, 16})
+        ratio: float = float("nan")
+        colors: list[Color] = Field(default_factory=lambda: [Color.RED])
+
+    for roles in {0, 8, 16}, set([16, 8, 0]):  # noqa: C405 - the order of insertion decides that of iteration
+        assert transfer(Richer(cents=1, roles=roles), Richer, Order) == Order(cents=1)
+    with pytest.raises(Unsupported, match=r"drop value\.roles:"):
+        transfer(Richer(cents=1, roles={0, 8}), Richer, Order)
+
+
+def test_factory_with_an_effect_is_not_called_for_the_signature():
+    class Ticket:
+        def __new__(cls):
+            calls.append(1)
+
+    calls = []
+    method(dataclasses.make_dataclass("Job", [("number", int, dataclasses.field(default_factory=Ticket))]))
+    assert not calls
+
+
+def test_field_that_both_versions_drop_is_no_difference_between_them():
+    newer = create_model("Order", __base__=Order, note=(str, ""))
+    row = create_model("Row", __base__=newer, id=int)(cents=1, id=5)
+    assert transfer([row], list[newer], list[Order]) == [Order(cents=1)]
+    assert transfer({"cents": 1, "id": 5}, newer, Order) == Order(cents=1)
+
+    class Open(Order, extra="allow"): ...
+
+    for value, annotation in (Open(cents=1, id=5), Open), ({"cents": 1, "id": 5}, dict[str, int]):
+        with pytest.raises(Unsupported, match=r"value\.id"):
+            transfer(value, annotation, Order)

@@ -106,6 +106,8 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
     cls = class_of(annotation)
     if not is_record(cls):
         return ()
+    if models.is_model(cls) and not cls.__pydantic_complete__ and cls.model_rebuild(raise_errors=False) is False:
+        return _fields.__wrapped__(cls)  # it names a class that is not defined yet
     if cls is annotation:
         return _fields(cls)
     parameters, arguments = getattr(cls, "__parameters__", ()), get_args(annotation)

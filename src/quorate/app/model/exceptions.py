@@ -94,6 +94,7 @@ class Exceptions:
         self._second = 0
         self._tracebacks: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
+        self._plain_attributes: set[tuple[type, str]] = set()
         self._types_of: Callable[..., dict[str, Any]] = functools.cache(_attribute_types)
 
     def declare(self, cls: type[Exception]) -> None:
@@ -174,6 +175,10 @@ class Exceptions:
                         if source != name or name not in attributes:
                             yield f"{name}={source}"
                         break
+            else:
+                if name in attributes and (cls, name) not in self._plain_attributes:
+                    self._plain_attributes.add((cls, name))
+                    _log.warning("the attribute %s of %s arrives as plain data: annotate it", name, cls.__name__)
 
     def restore(self, failure: CallFailed) -> Exception | None:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
@@ -187,8 +192,8 @@ class Exceptions:
             return None
         try:
             error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
-            if failure.original.text != _NO_TEXT:
-                str(error)  # raises if it needs an attribute that has arrived as plain data
+            if _text_of(error) == _NO_TEXT != failure.original.text:  # it needs an attribute that is plain data now
+                _replace_text(error, failure.original.text)
         except Exception as problem:  # it must not hide the failure of the call
             _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
             return None
@@ -220,6 +225,13 @@ class Exceptions:
         ]
         object.__setattr__(error, "args", tuple(arguments))
         return error
+
+
+def _replace_text(error: Exception, text: str) -> None:
+    """Move an error to a subclass of the same name whose ``str()`` is a given text."""
+    cls = type(error)
+    namespace = {"__str__": lambda _: text, "__slots__": (), "__module__": cls.__module__}
+    object.__setattr__(error, "__class__", type(cls.__name__, (cls,), namespace))
 
 
 def _warn_of_attributes(name: str, problem: str) -> None:

@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, TypeVar, get_args
 
-from quorate.app.model.annotations import class_of, fields_of, is_record, members, parts
+from quorate.app.model.annotations import Field, class_of, fields_of, is_record, members, parts
 
 __all__ = [
     "SCALARS",
@@ -116,8 +116,10 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
         items = _item_kinds(kinds, 0)
         if not is_tuple and sorted(map(id, map(type, value))) == sorted(map(id, map(type, copy))):
             value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))  # as validators may
-        for position, pair in enumerate(zip(value, copy, strict=True)):
-            yield from _changes(*pair, _item_kinds(kinds, position) if is_tuple else items)
+        for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
+            changes = list(_changes(item, copied, _item_kinds(kinds, position) if is_tuple else items))
+            if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
+                yield from changes  # or else a validator has only moved the item
 
 
 def _has_lost_class(value: Any, copy: Any, kinds: list[Any]) -> bool:
@@ -136,12 +138,22 @@ def _changed_fields(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
     for field in fields_of(record):
         item, copied = getattr(value, field.name, None), getattr(copy, field.name, None)
         is_comparable = type(item) in SCALARS or type(item) is type(copied) or copied is None
-        if not field.is_settable and is_comparable and not is_equal(item, copied) and not is_equal(value, copy):
+        is_lost = not field.is_settable and is_comparable and not is_equal(item, copied)
+        if is_lost and not is_equal(value, copy) and not _is_computed(copy, field):
             yield (
                 f"the field {field.name} of {type(value).__name__} would be lost: give it a public name, and do not "
                 "declare it with init=False"
             )
         yield from _changes(item, copied, members(field.annotation))
+
+
+def _is_computed(record: Any, field: Field) -> bool:
+    """Return whether ``__post_init__`` sets a field: it names the field, or has left another value than the default."""
+    code = getattr(getattr(record, "__post_init__", None), "__code__", None)
+    if code is None:
+        return False
+    is_set = field.factory is None and not is_equal(getattr(record, field.name, field.default), field.default)
+    return is_set or field.name in (*code.co_names, *code.co_consts)
 
 
 def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]) -> Iterator[str]:

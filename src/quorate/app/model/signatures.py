@@ -7,12 +7,14 @@ the same signature has nothing to check.
 
 from __future__ import annotations
 
+import binascii
 import contextlib
+import enum
 import hashlib
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,6 +27,9 @@ __all__ = ["dropped_arguments", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
 """A longer default counts as none, because it would travel with every call."""
+_SET: Final = 1
+"""The extension type of a default that is a set. Its items are sorted, because each process has its own order."""
+_PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
 
 
 class _Entry(NamedTuple):
@@ -34,7 +39,16 @@ class _Entry(NamedTuple):
     records: Sequence[int] = ()
 
 
-_Record: TypeAlias = dict[str | int, _Entry]
+class _Record(NamedTuple):
+    """A class in a signature. ``keys`` has two bytes for each field, and is None if the class may send any key."""
+
+    entries: dict[str | int, _Entry]
+    keys: bytes | None
+
+    def may_send(self, key: str | int) -> bool:
+        return self.keys is None or _checksum(key) in {self.keys[at : at + 2] for at in range(0, len(self.keys), 2)}
+
+
 _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
 
 
@@ -45,17 +59,32 @@ def signature_of(parameters: Sequence[Field], codec: Codec) -> bytes:
     annotations: list[Any] = [None]
     records: list[_Record] = []
     while len(records) < len(annotations):
-        record: _Record = {}
-        for field in fields_of(annotations[len(records)]) if records else parameters:
+        annotation, entries = annotations[len(records)], dict[str | int, _Entry]()
+        for field in fields_of(annotation) if records else parameters:
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
-            record[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
-        records.append(record)
+            entries[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
+        is_open = not records or _is_open(annotation)
+        records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
-    # A required field matters only if it leads to a default, or if another member of a union has one by its name.
-    optional = {key for record in records for key, entry in record.items() if entry.default}
-    needed = [{key: entry for key, entry in one.items() if key in optional or entry.records} for one in records]
-    return msgspec.msgpack.encode((digest, needed if optional else []))
+    # A required field matters only if it leads to a record, or if another member of a union has a default by its name.
+    optional = {key for record in records for key, entry in record.entries.items() if entry.default}
+    needed = [
+        _Record({key: entry for key, entry in entries.items() if key in optional or entry.records}, keys)
+        for entries, keys in records
+    ]
+    return msgspec.msgpack.encode((digest, needed if needed[0].entries else []))
+
+
+def _checksum(key: str | int) -> bytes:
+    return binascii.crc_hqx(str(key).encode(), 0).to_bytes(2, "big")
+
+
+def _is_open(cls: Any) -> bool:
+    """Return whether a record may send other keys than those of its fields."""
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
 
 
 def _records_in(annotation: Any) -> list[Any]:
@@ -76,7 +105,13 @@ def _encode_default(field: Field, codec: Codec) -> bytes:
                 data = codec.encode(default)
             except ENCODING_ERRORS:  # such as a path in a model
                 data = codec.encode(models.dump(default))
+            if isinstance(default, (set, frozenset)):
+                data = _encode_set(msgspec.msgpack.decode(data))
     return data if len(data) <= DEFAULT_BYTES_MAX else b""
+
+
+def _encode_set(items: list[Any]) -> bytes:
+    return msgspec.msgpack.encode(msgspec.msgpack.Ext(_SET, b"".join(sorted(map(msgspec.msgpack.encode, items)))))
 
 
 def _is_constant(factory: Callable[..., Any]) -> bool:
@@ -88,11 +123,18 @@ def _is_constant(factory: Callable[..., Any]) -> bool:
 
 
 def _has_attributes(function: Any) -> bool:
-    return any(name not in function.__globals__ | function.__builtins__ for name in function.__code__.co_names)
+    """Return whether a function uses any attribute other than a member of an enum."""
+    names, known = function.__code__.co_names, function.__globals__ | function.__builtins__
+    members = {
+        member for name in names if isinstance(known.get(name), enum.EnumMeta) for member in known[name].__members__
+    }
+    return any(name not in known and name not in members for name in names)
 
 
 def _is_constructor(cls: Any) -> bool:
-    return isinstance(cls, type) and all(_is_constant(field.factory) for field in fields_of(cls) if field.factory)
+    if is_record(cls):
+        return all(_is_constant(field.factory) for field in fields_of(cls) if field.factory)
+    return isinstance(cls, enum.EnumMeta) or (isinstance(cls, type) and cls.__module__.split(".")[0] in _PLAIN_MODULES)
 
 
 def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
@@ -107,7 +149,7 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
             sent = raw
         if position < len(arguments):
             dropped += _dropped(arguments[position], sent, sender.inside(position), names[position])
-        elif not sender.is_default(position, sent):
+        elif not sender.may_drop(position, sent):
             dropped.append(f"argument number {position + 1}")
     return list(dict.fromkeys(dropped))
 
@@ -119,15 +161,20 @@ class _Sender(NamedTuple):
     here: list[_Record]
 
     def inside(self, key: str | int) -> _Sender:
-        numbers = {number for record in self.here if key in record for number in record[key].records}
+        numbers = {number for entries, _ in self.here if key in entries for number in entries[key].records}
         return _Sender(self.records, [self.records[number] for number in numbers])
 
-    def is_default(self, key: str | int, sent: Any) -> bool:
-        defaults = [record[key].default for record in self.here if key in record]
+    def may_drop(self, key: str | int, sent: Any) -> bool:
+        """Return whether a value is the sender's default, or one that its version drops too, as that of a subclass."""
+        if self.here and not any(record.may_send(key) for record in self.here):
+            return True
+        defaults = [entries[key].default for entries, _ in self.here if key in entries]
         return bool(defaults) and all(_is_same(sent, default) for default in defaults)
 
 
 def _is_same(sent: Any, default: bytes) -> bool:
+    if msgspec.msgpack.encode(sent) == default or (isinstance(sent, list) and _encode_set(sent) == default):
+        return True  # NaN is not equal to itself
     try:
         return bool(sent == msgspec.msgpack.decode(default))
     except (msgspec.DecodeError, TypeError):  # there is no default
@@ -148,7 +195,7 @@ def _dropped(value: Any, sent: Any, sender: _Sender, path: str) -> Iterator[str]
             if key in items:  # of a dict, or of a TypedDict
                 inner = sender.inside(key)
                 yield from _dropped(items[key], item, inner if inner.here else sender, path)
-            elif len(value) < len(sent) and not sender.is_default(key, item):
+            elif len(value) < len(sent) and not sender.may_drop(key, item):
                 yield f"{path}.{key}"
     elif isinstance(value, (list, tuple, deque, set, frozenset)) and isinstance(sent, list) and value:
         # A set has another order, and may have merged items that differ only in a dropped field.
@@ -172,7 +219,7 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
     for key, item in sent.items() if isinstance(sent, dict) else enumerate(sent):
         if key in fields:
             yield from _dropped(getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}")
-        elif key not in kept and not sender.is_default(key, item) and not _is_consumed(value, sent, key):
+        elif key not in kept and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
             yield f"{path}.{key}"
 
 
@@ -182,6 +229,11 @@ def _is_consumed(value: Any, sent: Any, key: Any) -> bool:
         return False
     try:
         other = models.validate(type(value), {name: sent[name] for name in sent if name != key})
+        again = models.validate(type(value), sent)
     except (TypeError, ValueError):
         return True
-    return not is_equal(value, other)
+    first, second, without = (vars(model) | (model.__pydantic_private__ or {}) for model in (value, again, other))
+    # A generated id or time differs in each validation, whatever was sent.
+    return any(
+        is_equal(item, second.get(name)) and not is_equal(item, without.get(name)) for name, item in first.items()
+    )
