@@ -145,7 +145,8 @@ async def test_failing_calls_raise_an_alert(part, calls, patient):
 @needs_promtool
 @in_event_loop
 async def test_overloaded_key_raises_an_alert(patient, monkeypatch):
-    monkeypatch.setattr(key_queue, "CALLS_MAX", 100)
+    for limit in "QUEUE_MAX", "CALLS_MAX":
+        monkeypatch.setattr(key_queue, limit, 100)
     async with situation(patient, "QuorateKeyOverloaded") as (_, after):
         patient.broken.add("surgeon")
         calls = [asyncio.ensure_future(patient.ward("a").operate()) for _ in range(110)]

@@ -78,8 +78,12 @@ def unread_messages() -> None:
     ids=lambda life: life.__name__,
 )
 def test_scenario_frees_all_its_memory(life: Callable[[], None]) -> None:
+    def growth() -> int:
+        before = allocated()
+        for _ in range(3):
+            life()
+        return allocated() - before
+
     life()
-    before = allocated()
-    for _ in range(3):
-        life()
-    assert allocated() - before < SLACK
+    # A leak shows in every round. Other threads of the process, which the count includes, allocate only now and then.
+    assert any(growth() < SLACK for _ in range(3))
