@@ -11,11 +11,13 @@ import asyncio
 import os
 import selectors
 import sys
-from typing import Any, Final, final
+from typing import Any, Final, TypeAlias, final
 
 from quorate.client.greenlets import is_patched
 
 __all__ = ["new_event_loop", "run_forever"]
+
+_Running: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any] | None"]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -58,6 +60,18 @@ def run_forever(loop: asyncio.AbstractEventLoop) -> None:
             del _swappers[hub]
 
 
+def _swap(loop: asyncio.AbstractEventLoop | None, task: asyncio.Task[Any] | None) -> _Running:
+    """Set the running loop and task of this native thread, and return the previous ones."""
+    # Before Python 3.14, the current task is kept for each loop, and so follows it.
+    swap_task: Any = vars(asyncio.tasks)["_swap_current_task"] if sys.version_info >= (3, 14) else None
+    previous = asyncio._get_running_loop()
+    previous_task = swap_task(previous, None) if swap_task and previous is not None else None
+    asyncio._set_running_loop(loop)
+    if swap_task and task is not None:
+        swap_task(loop, task)
+    return previous, previous_task
+
+
 @final
 class _Swapper:
     """Gives some greenlets of one native thread a running loop of their own."""
@@ -65,29 +79,24 @@ class _Swapper:
     def __init__(self) -> None:
         self.previous: Any = None
         """The tracer that this one has replaced, such as that of gevent's monitor."""
-        self.loops: Final[dict[Any, asyncio.AbstractEventLoop | None]] = {}
-        self._shared: asyncio.AbstractEventLoop | None = None
-        """The running loop of all other greenlets, while one of these runs."""
+        self.loops: Final[dict[Any, _Running]] = {}
+        self._shared: _Running = (None, None)
+        """The running loop and task of all other greenlets, while one of these runs."""
 
     def begin(self, greenlet: Any) -> None:
-        self.loops[greenlet] = None
-        self._enter(greenlet)
+        self.loops[greenlet] = (None, None)
+        self._shared = _swap(None, None)
 
     def end(self, greenlet: Any) -> None:
         del self.loops[greenlet]
-        asyncio._set_running_loop(self._shared)
-
-    def _enter(self, greenlet: Any) -> None:
-        self._shared = asyncio._get_running_loop()
-        asyncio._set_running_loop(self.loops[greenlet])
+        _swap(*self._shared)
 
     def switched(self, event: str, greenlets: tuple[Any, Any]) -> None:
         origin, target = greenlets
         if origin in self.loops:
-            self.loops[origin] = asyncio._get_running_loop()
-            asyncio._set_running_loop(self._shared)
+            self.loops[origin] = _swap(*self._shared)
         if target in self.loops:
-            self._enter(target)
+            self._shared = _swap(*self.loops[target])
         if self.previous is not None:
             self.previous(event, greenlets)
 
