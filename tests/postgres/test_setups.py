@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 
 import pytest
 
@@ -118,5 +119,6 @@ def test_outage_names_the_database_to_probes_and_operators(postgres, url):
                 await asyncio.to_thread(postgres.restart)
 
     output = asyncio.run(main())
-    assert "is unavailable" in output
-    assert "worker" not in output
+    assert re.search(r"cannot read the state: the store postgresql://\S+ is unavailable", output)
+    assert "no worker" not in output
+    assert "start one" not in output
