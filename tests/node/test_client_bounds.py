@@ -47,7 +47,7 @@ def test_silent_clients_make_room_for_an_active_client(node: NativeNode) -> None
             return late.receive().__class__.__name__ == "News" and is_served(late)
 
         until(is_admitted)
-        assert count(node, "idle") >= 1
+        until(lambda: count(node, "idle"))
         assert is_served(honest)
 
 
@@ -76,7 +76,7 @@ def test_frame_that_arrives_byte_by_byte_is_cut_off(node: NativeNode) -> None:
                 break
             time.sleep(0.05)
         assert time.monotonic() - begin < 20
-        assert count(node, "slow") == 1
+        assert until(lambda: count(node, "slow")) == 1
 
 
 def test_one_client_cannot_use_all_sessions(node: NativeNode) -> None:

@@ -133,7 +133,7 @@ def test_client_with_a_secret_gets_an_error_from_a_node_without_one(folder: Path
             pytest.raises(AccessDenied, match="the node has no secret"),
         ):
             client.put("a", b"1")
-        assert count(node, "connections.encrypted")
+        until(lambda: count(node, "connections.encrypted"))
 
 
 def test_unix_socket_needs_the_secret_too(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
