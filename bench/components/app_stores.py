@@ -88,7 +88,7 @@ async def saturate(call: Call, seconds: float, ours: list[int], servers: list[in
 
     async def repeat(key: str) -> int:
         count = 0
-        while time.perf_counter() < start + seconds:
+        while not count or time.perf_counter() < start + seconds:
             await call(key)
             count += 1
         return count
