@@ -113,6 +113,7 @@ class App:
         max_active: int = 100_000,
         where: Sequence[str] = (),
         pipeline: bool = False,
+        expire: Duration | None = None,
     ) -> Callable[[C], C]: ...
     def sharded(
         self,
@@ -125,6 +126,7 @@ class App:
         max_active: int = 100_000,
         where: Sequence[str] = (),
         pipeline: bool = False,
+        expire: Duration | None = None,
     ) -> Any:
         """Declare a component with one activation for each key. Its keys are spread over ``slots``, and workers own
         slots.
@@ -138,6 +140,7 @@ class App:
         * ``where``: labels that a worker needs to own slots.
         * ``pipeline``: the next idempotent call of a key starts while the previous commit is under way, and commits are
           merged. Replies and nested calls wait until what they saw is durable; effects outside Quorate cannot.
+        * ``expire``: a key that has not been written for this long is erased, at most a day later.
         """
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
@@ -146,7 +149,7 @@ class App:
             self._define(
                 Definition(
                     self._declarer, cls, Declaration("sharded", slots), name=name, passivate=passivate, state=state,
-                    max_active=max_active, where=check_labels(where), pipeline=pipeline,
+                    max_active=max_active, where=check_labels(where), pipeline=pipeline, expire=expire,
                 )
             )  # fmt: skip
             return cls

@@ -53,6 +53,7 @@ class Definition:
         max_active: int = 100_000,
         where: tuple[str, ...] = (),
         pipeline: bool = False,
+        expire: Duration | None = None,
         is_internal: bool = False,
     ) -> None:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
@@ -69,10 +70,13 @@ class Definition:
         self.max_active: Final = max_active
         self.where: Final = where
         self.pipeline: Final = pipeline
+        self.expire: Final = None if expire is None else to_seconds(expire, "expire")
         self.extensions: Final = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):
             raise ConfigError(f"{self.name} has an invalid state={state!r}: expected 'store', 'memory' or 'own'")
+        if expire is not None and state != "store":
+            raise ConfigError(f"{self.name} has state={state!r}, so nothing is stored that could expire: remove expire=")
         self.key_type: Final = _key_type(cls)
         if declaration.kind != "sharded" and self.key_type is not type(None):
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
