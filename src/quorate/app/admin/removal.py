@@ -146,7 +146,7 @@ class Removal:
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
-        row = encode_declaration(declaration, is_marked=name in self._admin.table.marked)
+        row = encode_declaration(declaration, self._admin.table.marked.get(name, 1))
         await commit_with_reserve(self._admin.client.transaction().then(op.put(component_key(name), row)))
 
     async def _remove_app(self) -> None:

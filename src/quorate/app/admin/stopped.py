@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,7 +13,19 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.model.slots import Declaration
-from quorate.app.placement.table import COMPONENTS, PLANS, SECRET, WORKERS, Table, component_key, encode_declaration
+from quorate.app.placement.table import (
+    COMPONENTS,
+    FORMAT,
+    IMPORTED,
+    PLANS,
+    RECEIPTS,
+    RELEASED,
+    SECRET,
+    WORKERS,
+    Table,
+    component_key,
+    encode_declaration,
+)
 from quorate.app.state.binding import RECORD, Record, read_record
 from quorate.app.state.cluster import ClusterRows
 from quorate.app.state.reserve import commit_with_reserve
@@ -28,6 +41,10 @@ class StoppedApp:
         self.name = name
         self.components: dict[str, Declaration] = {}
         self.record = Record(identity="")
+        self.format = FORMAT
+        """The marker that its declarations get. A copy raises it to that of the source before :meth:`begin`."""
+        self.releases_receipts = False
+        """A copy sets this too, if the source does."""
         self._client = client.namespace(f".quorate/app/{name}/")
         self._revision = 0
 
@@ -38,7 +55,9 @@ class StoppedApp:
         await app.check_stopped()
         for row in await app._client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
-        app.components = table.declarations
+        app.components, app.format = table.declarations, max(table.format, FORMAT)
+        receipts = await app._client.get(RECEIPTS)
+        app.releases_receipts = receipts is not None and receipts.value == RELEASED
         record, app._revision = await read_record(app._client)
         app.record = record or (Record() if app.components else app.record)
         return app
@@ -90,11 +109,15 @@ class StoppedApp:
         await commit_with_reserve(
             self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32)))
         )
+        if self.record.unfinished == "import":  # it counts as a write of every key, which postpones expiry
+            await self._write(op.put(IMPORTED, str(time.time()).encode()))
+        if self.releases_receipts:
+            await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:
         for name, declaration in components.items():
-            await self._write(op.put(component_key(name), encode_declaration(declaration, is_marked=True)))
+            await self._write(op.put(component_key(name), encode_declaration(declaration, self.format)))
         self.components = dict(components)
 
     async def _write_record(self, record: Record) -> None:

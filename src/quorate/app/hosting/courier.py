@@ -91,6 +91,8 @@ class Courier:
         remind: Callable[[Chore], Awaitable[Verdict]],
     ) -> None:
         self.agenda: Final = Agenda(facilities, self)
+        self.rounds = 0
+        """The rounds of the janitor that are under way."""
         self._facilities = facilities
         self._loop = facilities.tasks.loop
         self._clock = facilities.runtime.clock
@@ -117,7 +119,7 @@ class Courier:
     @property
     def is_idle(self) -> bool:
         """Whether nothing runs, and nothing starts before the next timer or a change of the placement."""
-        is_busy = self._running or self._is_advance_due or self._quick_pauses
+        is_busy = self._running or self._is_advance_due or self._quick_pauses or self.rounds
         return self.agenda.is_idle and not (is_busy or any(backlog.has_ready for backlog in self._backlogs.values()))
 
     def disown(self, owned: OwnedSlot) -> None:

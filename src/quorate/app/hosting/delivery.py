@@ -16,7 +16,8 @@ from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState, TooLarge
 from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
-from quorate.app.state.store import Entry
+from quorate.app.state.receipts import add_receipt, is_in_outbox, sweep_of
+from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.wire import Call, SendAnswer
@@ -35,6 +36,7 @@ class Delivery(Idempotent):
     """A message from an outbox. Its result says whether it was skipped.
 
     The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
+    ``state/receipts.py`` has the rules for a pair whose receipt may have been released.
     """
 
     limit: float
@@ -52,6 +54,7 @@ class Delivery(Idempotent):
         self._trials = trials
         self._deadlines = deadlines
         self._last = Receipt(0)
+        self._releases = 0
         self._is_alone = False
         self._turn_holders = 0
         """A suspect has the worker to itself until it is answered, and its code has ended or was interrupted."""
@@ -88,6 +91,7 @@ class Delivery(Idempotent):
         super().answer(result, error)
 
     async def _find_earlier(self, state: StateView) -> bool | None:
+        self._releases = state.key.releases
         entry = await state.key.get("received", self._pair)
         if entry is not None and entry.value is not None:
             self._last = msgspec.msgpack.decode(entry.value, type=Receipt)
@@ -97,9 +101,19 @@ class Delivery(Idempotent):
         # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
         if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
             raise Moved("the message before this one has not been handled")
+        if not last.sequence:
+            await self._check_current(state.key)
         if self.extra.inherited and not self._is_skipped:
             await self._prepare_trial(state.key)
         return None
+
+    async def _check_current(self, key: KeyState) -> None:
+        """Raise Moved for the copy of a former owner, whose receipt may have been released."""
+        if self.extra.sender is None:
+            if key.slot.storage.formats.releases_receipts:
+                raise Moved("the message does not name its sender, so it may be a late copy; it was not run")
+        elif not await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
+            raise Moved("this is a late copy of a message that has left its outbox; it was not run again")
 
     async def _prepare_trial(self, key: KeyState) -> None:
         """Store the mark that shows this attempt if it ends the worker; see ``trials.py``."""
@@ -122,13 +136,19 @@ class Delivery(Idempotent):
         self._deadlines.move(self, self.deadline)
 
     async def _mark(self, key: KeyState, epoch: int, suspect: int) -> None:
-        changes = Changes(self._entry(msgspec.structs.replace(self._last, epoch=epoch, suspect=suspect)))
+        await key.load()
+        changes = Changes()
+        self._add_receipt(key, changes, self._last.sequence, self._last.is_skipped, epoch, suspect)
         changes.may_use_reserve = True
-        await key.commit(changes)
+        await key.submit(changes).wait()
 
-    def _entry(self, receipt: Receipt) -> Entry:
-        fields = receipt if receipt.epoch else (receipt.sequence, receipt.is_skipped)
-        return Entry("received", self._pair, msgspec.msgpack.encode(fields))
+    def _add_receipt(
+        self, key: KeyState, changes: Changes, sequence: int, is_skipped: bool, epoch: int, suspect: int = 0
+    ) -> None:
+        sender = self.extra.sender or self._last.sender
+        add_receipt(key, changes, self._pair, Receipt(sequence, is_skipped, epoch, suspect, sender))
+        if sender is not None and (self._last.sender is None or key.releases != self._releases):
+            changes.add(sweep_of(key, self._pair))
 
     async def _run_method(self, component: Component[Any], state: StateView) -> None:
         if not self._is_skipped:
@@ -139,4 +159,4 @@ class Delivery(Idempotent):
 
     async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
-        changes.add(self._entry(Receipt(self._sequence, self._is_skipped, epoch)))
+        self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch)

@@ -158,6 +158,10 @@ class Outbox:
         if isinstance(owner, Absent):
             return owner
         calls = self._prepare(receiver, owner, entries, messages, chore.owned.since, now)
+        if storage.formats.releases_receipts:
+            for call in calls:
+                assert call.extra is not None, "it has the name of the message"
+                call.extra.sender = (state.address.component, state.address.slot, state.address.key)
         try:
             outcomes = await self._caller.send_once(owner, calls)
         except QuorateError as error:
@@ -174,6 +178,9 @@ class Outbox:
                 sender, target = chore.owned.definition, f"{message.component}.{message.method}"
                 self._problems.count("set aside", sender, state.shown, target, message.error)
                 verdict = Done(True)
+                await state.load()
+                while state.latest.is_erasing:  # which would delete this one too
+                    await state.unbundle()
                 break
         if changes:
             await state.commit(changes)

@@ -21,6 +21,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import backoff
 from quorate.app.state.changes import Changes
+from quorate.app.state.erasure import TRIAL
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
@@ -34,7 +35,6 @@ LIMIT_SECONDS: Final = 30.0
 DEATH_PAUSE_SECONDS: Final = 10.0
 DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
 """A reminder is never given up, so one that kills its worker has to become rare."""
-TRIAL: Final = b"trial/"
 MARK_SECONDS: Final = 86_400.0
 """The mark of a trial is stored like a result, which workers of every version delete when it expires."""
 
@@ -81,7 +81,7 @@ async def deliver(chore: Chore, invoke: Callable[[Work], None], trials: Trials) 
     async def run(work: Work, component: Component[Any], state: StateView) -> None:
         nonlocal verdict
         await state.key.load()
-        if state.key.latest.has_bundle:
+        while state.key.latest.has_bundle:
             await state.key.unbundle()
         entry, now = await state.key.get("reminder", name), work.runtime.clock.now()
         if entry is None or entry.due is None:

@@ -76,7 +76,9 @@ class Definition:
         if state not in get_args(StateMode):
             raise ConfigError(f"{self.name} has an invalid state={state!r}: expected 'store', 'memory' or 'own'")
         if expire is not None and state != "store":
-            raise ConfigError(f"{self.name} has state={state!r}, so nothing is stored that could expire: remove expire=")
+            raise ConfigError(
+                f"{self.name} has state={state!r}, so nothing is stored that could expire: remove expire="
+            )
         self.key_type: Final = _key_type(cls)
         if declaration.kind != "sharded" and self.key_type is not type(None):
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")

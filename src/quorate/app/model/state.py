@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
 from typing import Any, Generic, TypeVar, overload
+
+from quorate.app.model.listing import Listing
+from quorate.errors import Unsupported
 
 __all__ = ["State", "StateMap"]
 
@@ -35,11 +37,29 @@ class StateMap(ABC, Generic[T]):
         """Delete all keys at once. Their room is freed in the background."""
 
     @abstractmethod
-    def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
-        """Yield the keys with a prefix and their values, sorted by key. They are read page by page.
+    def items(
+        self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
+    ) -> Listing[tuple[str, T]]:
+        """Yield at most ``limit`` keys with a prefix and their values, sorted by key. They are read page by page.
 
-        Raises Rejected if another call clears the map before the last page is read.
+        ``after`` is the last key of an earlier listing: this one goes on behind it, which with ``reverse`` means with
+        lower keys. Use ``async for``, or ``for`` in a plain ``def`` method.
+
+        Raises Rejected if another call clears the map before the last page is read, and Unsupported for ``reverse`` in
+        a store that cannot scan backward.
         """
+
+    def keys(
+        self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
+    ) -> Listing[str]:
+        """Yield the keys of :meth:`items`."""
+        return Listing(key async for key, _ in self.items(prefix, after=after, reverse=reverse, limit=limit))
+
+    def values(
+        self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
+    ) -> Listing[T]:
+        """Yield the values of :meth:`items`."""
+        return Listing(value async for _, value in self.items(prefix, after=after, reverse=reverse, limit=limit))
 
 
 class State(ABC):
@@ -68,6 +88,14 @@ class State(ABC):
     @abstractmethod
     async def delete(self) -> None:
         """Delete the value. Maps and reminders stay."""
+
+    async def erase(self) -> None:
+        """Remove the key: its value, maps, reminders, index rows, set-aside messages and the contents of kept results.
+
+        Messages that it has sent are still delivered. A later write, also in this call, begins a new key, and the next
+        call gets a new instance. Raises Unsupported while a worker of Quorate 0.2 or older runs.
+        """
+        raise Unsupported(f"{type(self).__name__} cannot erase a key: override erase()")
 
     @abstractmethod
     def map(self, name: str, type: type[T]) -> StateMap[T]:

@@ -1,7 +1,10 @@
-"""Keeps workers of Quorate 0.1 away from state that they would misread.
+"""Keeps workers of older releases away from state that they would misread.
 
 Such a worker refuses to start if the stored declaration of a component differs from its own. So the first use of a
 newer feature adds a marker to all declarations, which later workers ignore when they compare.
+
+Releasing the receipts of messages is such a feature, because older workers do not name the sender of a message. A new
+app begins with its first message. An app that has had older workers waits for an operator, so that it can roll back.
 """
 
 from __future__ import annotations
@@ -11,9 +14,20 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.placement.table import FORMAT, component_key, encode_declaration
+from quorate.app.model.slots import Slot, slot_of
+from quorate.app.placement.table import (
+    FORMAT,
+    NEW_APP,
+    NEWEST_FORMAT,
+    RECEIPTS,
+    RELEASED,
+    RELEASES,
+    component_key,
+    encode_declaration,
+)
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.state.store import Address
 from quorate.errors import Unsupported
 
 __all__ = ["FormatGuard"]
@@ -23,33 +37,90 @@ POLL_SECONDS: Final = 1.0
 
 @final
 class FormatGuard:
-    """Enables the features of format 2 when all workers know it."""
+    """Enables the features of a format when all workers know it. This is the ``Formats`` of ``state/formats.py``."""
 
     def __init__(self, client: Client, watcher: TableWatcher) -> None:
         self._client = client
         self._watcher = watcher
-        self._checked_changes = -1
+        self._table = watcher.table
+        self._checked_changes: dict[int, int] = {}
         self._marking = asyncio.Lock()
 
-    async def require(self, feature: str) -> None:
-        """Return when no older worker runs or can start. Raises Unsupported while one runs."""
-        table = self._watcher.table
-        while self._checked_changes != table.placement_changes:
+    @property
+    def format(self) -> int:
+        """The highest format that :meth:`require` has enabled in this process."""
+        return max(self._checked_changes, default=1)
+
+    @property
+    def is_newest(self) -> bool:
+        """Whether any worker has enabled the newest format, and no older worker runs."""
+        table = self._table
+        if self.format < NEWEST_FORMAT and table.format == NEWEST_FORMAT:
+            self._check(NEWEST_FORMAT)
+        return self.format == NEWEST_FORMAT
+
+    @property
+    def releases_receipts(self) -> bool:
+        """Whether receipts are released. That is never undone."""
+        return self._table.receipts == RELEASED
+
+    def locate(self, address: Address) -> Address:
+        """Return a stored address with its current slot, which a migration may have changed."""
+        declaration = self._table.declarations.get(address.component)
+        slot: Slot = address.slot
+        if declaration is not None and isinstance(slot, int):
+            slot = slot_of(address.key, declaration.slots)
+        return Address(address.component, slot, address.key)
+
+    async def require(self, feature: str, format: int = FORMAT) -> None:
+        """Return when no worker of a lower format runs or can start. Raises Unsupported while one runs."""
+        while self._checked_changes.get(format) != self._table.placement_changes:
             async with self._marking:
-                older = sorted(worker.name for worker in table.workers.values() if worker.format < FORMAT)
+                older, unmarked = self._check(format)
                 if older:
                     raise Unsupported(
-                        f"{feature} needs Quorate 0.2 in all workers of the app: upgrade or stop {', '.join(older)}"
+                        f"{feature} needs Quorate {RELEASES[format]} in all workers of the app: upgrade or stop "
+                        f"{', '.join(older)}"
                     )
-                unmarked = next((name for name in table.declarations if name not in table.marked), None)
-                if unmarked is None:
-                    self._checked_changes = table.placement_changes
-                else:
-                    await self._mark(unmarked)
+                if unmarked:
+                    await self._mark(unmarked[0], format)
 
-    async def _mark(self, component: str) -> None:
-        table = self._watcher.table
-        row = op.put(component_key(component), encode_declaration(table.declarations[component], is_marked=True))
-        await commit_with_reserve(self._client.transaction().then(row))
-        if component not in table.marked:  # a table with the marker also has every worker that joined before it
+    def _check(self, format: int) -> tuple[list[str], list[str]]:
+        """Return the workers and the components that keep a format from being enabled."""
+        table = self._table
+        older = sorted(worker.name for worker in table.workers.values() if worker.format < format)
+        unmarked = [name for name in table.declarations if table.marked.get(name, 1) < format]
+        if not (older or unmarked):
+            self._checked_changes[format] = table.placement_changes
+        return older, unmarked
+
+    async def _mark(self, component: str, format: int) -> None:
+        key, table = component_key(component), self._table
+        row = await self._client.get(key)
+        # The comparisons keep a worker whose table is behind from replacing a later marker.
+        if row is not None and row.mod_revision <= table.revision and table.marked.get(component, 1) < format:
+            marked = op.put(key, encode_declaration(table.declarations[component], format))
+            unchanged = op.mod_revision(key) == row.mod_revision
+            await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
+        if table.marked.get(component, 1) < format:  # a table with the marker also has every worker that joined before
             await self._watcher.change(POLL_SECONDS)
+
+    async def prepare_message(self) -> None:
+        """Before the first message of a new app, start to release receipts, unless an older worker has joined."""
+        while self._table.receipts == NEW_APP:
+            try:
+                await self.release_receipts()
+            except Unsupported:  # noqa: PERF203
+                is_new = self._client.transaction().when(op.value(RECEIPTS) == NEW_APP)
+                await commit_with_reserve(is_new.then(op.delete(RECEIPTS)))
+                if self._table.receipts == NEW_APP:
+                    await self._watcher.change(POLL_SECONDS)
+
+    async def release_receipts(self) -> None:
+        """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
+        await self.require("releasing receipts", NEWEST_FORMAT)
+        async with self._marking:
+            if self._table.receipts != RELEASED:
+                await commit_with_reserve(self._client.transaction().then(op.put(RECEIPTS, RELEASED)))
+            while self._table.receipts != RELEASED:
+                await self._watcher.change(POLL_SECONDS)

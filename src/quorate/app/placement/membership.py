@@ -22,7 +22,16 @@ from quorate.aio import Client, Session
 from quorate.api import op
 from quorate.app.model.slots import Claim, Declaration, SlotId, claim_key
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
-from quorate.app.placement.table import PLANS, WORKERS, Worker, component_key, encode_declaration
+from quorate.app.placement.table import (
+    FORMAT,
+    NEW_APP,
+    PLANS,
+    RECEIPTS,
+    WORKERS,
+    Worker,
+    component_key,
+    encode_declaration,
+)
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
@@ -174,7 +183,8 @@ class Membership:
         key = WORKERS + worker.name
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
-        is_marked = self._excludes_older or bool(table.marked)
+        format = max(table.format, FORMAT if self._excludes_older else 1)
+        is_new_app = bool(new) and not (table.declarations or table.receipts)
         try:
             committed = await commit_with_reserve(
                 self._client.transaction()
@@ -182,9 +192,10 @@ class Membership:
                 .then(
                     op.put(key, _encode(worker), owned=True),
                     *(
-                        op.put(component_key(name), encode_declaration(declaration, is_marked=is_marked))
+                        op.put(component_key(name), encode_declaration(declaration, format))
                         for name, declaration in new.items()
                     ),
+                    *([op.put(RECEIPTS, NEW_APP)] if is_new_app else []),
                 )
                 .otherwise(op.get(key)),
                 session=session,

@@ -9,6 +9,8 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/cordons/<node>                 a node whose workers get no more slots
     live/drains/<worker>                a worker that has to hand over all its slots
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
+    live/receipts                       whether the receipts of messages are released; see formats.py
+    live/imported                       when the state was last imported, in seconds since 1970
 """
 
 from __future__ import annotations
@@ -24,8 +26,12 @@ from quorate.ring import SlotMap
 __all__ = ["LIVE", "Table", "Worker", "component_key"]
 
 FORMAT: Final = 2
-"""The version of stored state and of calls that this worker understands."""
-MARKER: Final = ", for Quorate 0.2 and later"
+"""The version of stored state and of calls that messages, maps and the requests of operators need."""
+NEWEST_FORMAT: Final = 3
+"""The version that this worker understands. Erasing, expiry and indexes need it."""
+RELEASES: Final = {2: "0.2", 3: "0.3"}
+"""The first release with each format."""
+MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items()}
 """Ends the stored kind of a component that older workers must not host; see formats.py."""
 
 SECRET: Final = "secret"
@@ -39,6 +45,11 @@ _CLAIMS_PREFIX: Final = CLAIMS.encode()
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
+IMPORTED: Final = "live/imported"
+RECEIPTS: Final = "live/receipts"
+NEW_APP: Final = b"new"
+RELEASED: Final = b"released"
+"""The values of the row ``RECEIPTS``. An app that an older worker has created has no such row."""
 
 
 class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -78,9 +89,9 @@ def component_key(component: str) -> str:
     return COMPONENTS + component
 
 
-def encode_declaration(declaration: Declaration, *, is_marked: bool) -> bytes:
-    """Return the row of a component."""
-    return msgspec.json.encode(Declaration(declaration.kind + MARKER * is_marked, declaration.slots))
+def encode_declaration(declaration: Declaration, format: int) -> bytes:
+    """Return the row of a component, with the marker that keeps out workers of a lower format."""
+    return msgspec.json.encode(Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots))
 
 
 class Table:
@@ -90,8 +101,10 @@ class Table:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
         self.declarations: dict[str, Declaration] = {}
-        self.marked: set[str] = set()
-        """The components whose declarations have the marker."""
+        self.marked: dict[str, int] = {}
+        """The format of each component whose declaration has a marker."""
+        self.receipts = b""
+        self.imported_at = 0.0
         self.plans: dict[str, SlotMap] = {}
         self.plan_revisions: dict[str, int] = {}
         self.claims: dict[str, dict[Slot, Claim]] = {}
@@ -102,6 +115,11 @@ class Table:
         """Number of changes of anything but claims. Plans are computed again only when it has grown."""
         self._claims_by_key: dict[bytes, tuple[dict[Slot, Claim], Slot]] = {}
         """Where the claim with a key belongs. Claims change in hundreds when a worker joins or dies."""
+
+    @property
+    def format(self) -> int:
+        """The highest format that a marker names."""
+        return max(self.marked.values(), default=1)
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
@@ -136,10 +154,16 @@ class Table:
             self.plan_revisions[component] = revision
         elif name.startswith(COMPONENTS):
             component, stored = name[len(COMPONENTS) :], _declaration_decoder.decode(value)
-            self.declarations[component] = Declaration(stored.kind.removesuffix(MARKER), stored.slots)
-            self.marked.discard(component)
-            if stored.kind.endswith(MARKER):
-                self.marked.add(component)
+            kind = stored.kind
+            self.marked.pop(component, None)
+            for format, marker in MARKERS.items():  # a command of Quorate 0.2 appends its marker to a later one
+                if marker in kind:
+                    kind, self.marked[component] = kind.replace(marker, ""), format
+            self.declarations[component] = Declaration(kind, stored.slots)
+        elif name == RECEIPTS:
+            self.receipts = value
+        elif name == IMPORTED:
+            self.imported_at = float(value)
         elif name.startswith(CORDONS):
             self.cordons.add(name[len(CORDONS) :])
         elif name.startswith(DRAINS):
@@ -163,7 +187,9 @@ class Table:
             self.plan_revisions.pop(name[len(PLANS) :], None)
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
-            self.marked.discard(name[len(COMPONENTS) :])
+            self.marked.pop(name[len(COMPONENTS) :], None)
+        elif name == RECEIPTS:
+            self.receipts = b""
         elif name.startswith(CORDONS):
             self.cordons.discard(name[len(CORDONS) :])
         elif name.startswith(DRAINS):

@@ -10,13 +10,15 @@ from quorate.app.state.head import Head
 from quorate.app.state.messages import StoredMessage, message_name
 from quorate.app.state.store import Address, Entry, Kind
 
-__all__ = ["SWEEP_HEAD", "Changes", "Entries"]
+__all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Changes", "Entries"]
 
 Entries: TypeAlias = dict[tuple[Kind, bytes], Entry]
 
 SWEEP_HEAD: Final = b"head"
-"""The name of the entry that sweeps a head. Other sweeps are named after the prefix of a cleared map."""
-COUNTER_BYTES: Final = 64
+SWEEP_ERASED: Final = b"erased"
+"""The names of the entries that sweep a head, and an erased key. That of a cleared map is named after its prefix."""
+BUNDLE: Final = b"reminders"
+COUNTER_BYTES: Final = 96
 """More than the fields of a head take besides its value, results and generations."""
 
 
@@ -24,7 +26,9 @@ COUNTER_BYTES: Final = 64
 class Changes:
     """Writes of one key that are stored together."""
 
-    __slots__ = ("delivered", "entries", "fields", "generations", "may_use_reserve", "messages")
+    __slots__ = (
+        "delivered", "entries", "fields", "generations", "incarnation", "is_write", "may_use_reserve", "messages",
+    )  # fmt: skip
 
     def __init__(self, *entries: Entry, **fields: Any) -> None:
         self.entries: Entries = {(entry.kind, entry.name): entry for entry in entries} if entries else {}
@@ -35,6 +39,10 @@ class Changes:
         self.delivered = 0
         self.may_use_reserve = False
         """Whether a full store should accept the changes although they delete nothing."""
+        self.is_write = False
+        """Whether a change of entries postpones the key's expiry. One of the value, and a message, always do."""
+        self.incarnation = 0
+        """The new incarnation, if the changes erase the key."""
 
     def __bool__(self) -> bool:
         return bool(self.fields or self.entries or self.messages)
@@ -47,6 +55,29 @@ class Changes:
         """Take a message out of the outbox, which must contain it."""
         self.add(Entry("message", name, None))
         self.delivered += 1
+
+    def erase(self, head: Head) -> None:
+        """Erase the key, and what these changes have written so far except messages; see ``erasure.py``."""
+        generations = (*(head.generations or {}).values(), *self.generations.values())
+        self.incarnation = max(head.incarnation, self.incarnation, *generations) + 1
+        self.generations = {}
+        self.entries = {name: entry for name, entry in self.entries.items() if entry.kind not in ("item", "reminder")}
+        self.fields.update(schema=0, value=(), generations=None)
+        self.add(Entry("bundle", BUNDLE, b"", 0.0))
+        self.add(Entry("sweep", SWEEP_ERASED, b"", 0.0))
+
+    def _apply_erase(self, head: Head) -> Head:
+        """Return the head that the other changes apply to. New reminders wait until the old ones are deleted."""
+        if reminders := [entry for entry in self.entries.values() if entry.kind == "reminder"]:
+            self.entries = {name: entry for name, entry in self.entries.items() if entry.kind != "reminder"}
+            self.add(Entry("bundle", BUNDLE, msgspec.msgpack.encode(reminders), 0.0))
+        self.fields["results"] = tuple(
+            result if result.incarnation == self.incarnation else result.without_contents()
+            for result in self.fields.get("results", head.results)
+        )
+        return msgspec.structs.replace(
+            head, generations=None, incarnation=self.incarnation, is_erasing=True, has_bundle=True
+        )
 
     @property
     def is_deletion(self) -> bool:
@@ -68,6 +99,8 @@ class Changes:
     def apply(self, address: Address, head: Head) -> Head:
         """Return the new head, and add the entries that follow from it."""
         fields = self.fields
+        if self.incarnation:
+            head = self._apply_erase(head)
         if self.generations:
             fields["generations"] = {**(head.generations or {}), **self.generations}
         if self.messages or self.delivered:
@@ -75,8 +108,8 @@ class Changes:
             # with this name, whose component was removed, and would take lower ones for duplicates.
             last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
             for sequence, message in enumerate(self.messages, last + 1):
-                # It is due at once, also by the clock of the next owner.
-                self.add(Entry("message", message_name(address, message, sequence), message.encode(), 0.0))
+                name = message_name(address, message, sequence, fields.get("series", head.series))
+                self.add(Entry("message", name, message.encode(), 0.0))  # due at once, by any owner's clock
             fields["sent"] = last + len(self.messages)
             fields["unsent"] = head.unsent + len(self.messages) - self.delivered
         if not fields:

@@ -1,7 +1,8 @@
 """The head of a key: its value, the results of recent idempotent calls, and counters for its entries. Pure.
 
 A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
-must not lose them therefore begins with the byte 2, which that version refuses to read.
+must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
+protects the last four fields from Quorate 0.2.
 """
 
 from __future__ import annotations
@@ -11,11 +12,14 @@ from typing import Final
 import msgspec
 
 from quorate.app.model.context import CallId
-from quorate.errors import InvalidArgument, Rejected
+from quorate.errors import CallFailed, InvalidArgument, Rejected
 
 __all__ = ["EMPTY", "Head", "Result", "decode_head", "encode_head"]
 
 _FORMAT_2: Final = b"\x02"
+_FORMAT_3: Final = b"\x03"
+ERASED: Final = -1
+"""The incarnation of a result whose contents have been removed."""
 
 
 class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -28,9 +32,20 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
     lowest: int = 0
     digest: bytes = b""
     request_digest: bytes = b""
+    incarnation: int = 0
 
-    def replay(self, call_id: CallId) -> msgspec.Raw:
-        """Return the value for a repeated call. Raises InvalidArgument if its arguments differ."""
+    def without_contents(self) -> Result:
+        """Return the mark that keeps the call from running again, and nothing else."""
+        return Result(self.caller, self.number, self.expires, msgspec.Raw(b"\xc0"), self.lowest, incarnation=ERASED)
+
+    def replay(self, call_id: CallId, incarnation: int = 0) -> msgspec.Raw:
+        """Return the value for a repeated call.
+
+        Raises InvalidArgument if its arguments differ, and CallFailed if the key has been erased since.
+        """
+        if self.incarnation < incarnation:
+            text = "this call has taken effect before, and its result was erased with the key; it was not run again"
+            raise CallFailed(text, type="ResultErased", text=text)
         stored, given = {self.digest, self.request_digest} - {b""}, {call_id.digest, call_id.request_digest} - {b""}
         if stored and given and stored.isdisjoint(given):
             raise InvalidArgument(
@@ -60,6 +75,18 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The sequence number of the last message."""
     unsent: int = 0
     """The number of messages in the outbox."""
+    incarnation: int = 0
+    """Grows with each erase. Results with a lower one, and items with a lower generation, are hidden."""
+    is_erasing: bool = False
+    """Whether the stored reminders and set-aside messages are those of an earlier incarnation. Implies has_bundle."""
+    series: int = 0
+    """A random number for the sequence numbers since ``sent`` was last 0; see ``message_name``."""
+    written_by: float = 0.0
+    """A time that is not before the last write, if the component has ``expire=``. 0 means that it is not known."""
+
+    def generation(self, map: str) -> int:
+        """Return the generation of a map's current items."""
+        return self.generations.get(map, self.incarnation) if self.generations else self.incarnation
 
     @property
     def expires(self) -> float:
@@ -109,13 +136,15 @@ _decode: Final = msgspec.msgpack.Decoder(Head).decode
 
 def encode_head(head: Head) -> bytes:
     """Return the bytes of a head; empty if nothing has to be stored."""
+    if head.incarnation or head.series or head.written_by:
+        return _FORMAT_3 + _encode(head)
     if head.sent or head.generations or head.spilled_until:
-        return _FORMAT_2 + _encode(head)
+        return _FORMAT_2 + _encode(msgspec.structs.astuple(head)[:-4])
     if head.has_sweep or head.has_bundle:
-        return _encode(head)
+        return _encode(msgspec.structs.astuple(head)[:-4])
     return _encode((head.schema, head.value, head.results)) if head.value or head.results else b""
 
 
 def decode_head(data: bytes) -> Head:
     """Return the head for its bytes. Raises ``msgspec.DecodeError``."""
-    return _decode(data.removeprefix(_FORMAT_2)) if data else EMPTY
+    return _decode(data[1:] if data[:1] in (_FORMAT_2, _FORMAT_3) else data) if data else EMPTY

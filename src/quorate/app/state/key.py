@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import weakref
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias, TypeVar, final
 
@@ -18,7 +19,9 @@ import msgspec
 
 from quorate.app.model.clock import Clock
 from quorate.app.model.slots import SlotId
-from quorate.app.state.changes import Changes, Entries
+from quorate.app.state.changes import BUNDLE, Changes, Entries
+from quorate.app.state.expiry import note_write
+from quorate.app.state.formats import Formats
 from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.app.state.window import Window
@@ -34,7 +37,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["BUNDLE", "Batch", "KeyState", "MapReader", "SlotState", "Storage", "TooLarge"]
+__all__ = ["Batch", "KeyState", "MapReader", "SlotState", "Storage", "TooLarge"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
@@ -42,7 +45,7 @@ RECHECK_SECONDS: Final = 0.1
 CACHED_MAX: Final = 64
 CACHED_BYTES_MAX: Final = 1024
 """A key remembers this many of the messages and receipts that it wrote, each up to this size."""
-BUNDLE: Final = b"reminders"
+PAGE_ENTRIES: Final = 100
 
 T = TypeVar("T")
 Callback: TypeAlias = Callable[[QuorateError | None], None]
@@ -60,11 +63,16 @@ class Storage:
 
     store: StateStore
     clock: Clock
-    require: Callable[[str], Awaitable[None]]
-    """Enables a feature that workers of Quorate 0.1 would misread, or raises Unsupported."""
+    formats: Formats
+    expiries: Mapping[str, float] = field(default_factory=dict)
+    """The seconds of ``expire=``, by component."""
     outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
     """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
     window: Window = field(default_factory=Window)
+
+    def require(self, feature: str, format: int = 2) -> Awaitable[None]:
+        """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
+        return self.formats.require(feature, format)
 
     async def read(self, request: Awaitable[T]) -> T:
         """Await a request that changes no state, and note its error if the request may succeed later."""
@@ -87,7 +95,7 @@ class SlotState:
     ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
     """
 
-    __slots__ = ("_is_taken", "epoch", "keys", "slot_id", "storage", "written")
+    __slots__ = ("_is_taken", "epoch", "expire", "is_tidy", "keys", "slot_id", "storage", "written")
 
     def __init__(
         self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None]
@@ -96,6 +104,9 @@ class SlotState:
         self.slot_id = slot_id
         self.epoch = epoch
         self.written = written
+        self.expire = storage.expiries.get(slot_id[0])
+        self.is_tidy = False
+        """Whether no key has been changed since the janitor's last round."""
         self.keys: dict[bytes, KeyState] = {}
         self._is_taken = False
 
@@ -167,7 +178,8 @@ class KeyState:
 
     __slots__ = (
         "_cache", "_in_doubt", "_loading", "_sent_at", "_version", "address", "committed", "failures", "is_loaded",
-        "latest", "map_readers", "queue", "shown", "size", "slot", "transaction", "unused_maps", "users",
+        "latest", "map_readers", "queue", "releases", "releasing", "shown", "size", "slot", "submits", "transaction",
+        "unused_maps", "users",
     )  # fmt: skip
 
     def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
@@ -183,6 +195,11 @@ class KeyState:
         """The size of the latest head in bytes, or more if changes were merged into it."""
         self.failures = 0
         """The number of failed commits. Whatever was read before it last changed may be wrong."""
+        self.submits = 0
+        """The number of calls of :meth:`submit`. While it stays the same, what a sweep has read is still true."""
+        self.releasing: set[bytes] | None = None
+        self.releases = 0
+        """The pairs whose receipts a sweep is about to delete, and how many were deleted; see ``receipts.py``."""
         self.queue: list[Batch] = []
         self.transaction: Changes | None = None
         """The changes of the running idempotent call."""
@@ -256,6 +273,8 @@ class KeyState:
     async def get(self, kind: Kind, name: bytes, *, pending: bool = True) -> Entry | None:
         """Return an entry, by default as it will be after the pending commits."""
         await self.load()
+        if kind == "failed" and self.latest.is_erasing:
+            return None
         for batch in reversed(self.queue) if pending else ():
             entry = batch.entries.get((kind, name))
             if entry is not None:
@@ -294,6 +313,10 @@ class KeyState:
         """
         assert self.is_loaded, "a commit needs the version of the key"
         was_idle = not self.queue
+        self.submits += 1
+        self.slot.is_tidy = False
+        if self.slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
+            self._add_fields(changes)
         head = changes.apply(self.address, self.latest)
         if len(changes.entries) > self.slot.storage.store.entries_max:
             batch = self._bundle(head, changes)
@@ -305,6 +328,14 @@ class KeyState:
         elif was_idle:
             self._send()
         return batch
+
+    def _add_fields(self, changes: Changes) -> None:
+        """Add the time of a write, and the series of a key's first message."""
+        storage = self.slot.storage
+        is_newest = storage.formats.is_newest
+        note_write(changes, self.latest, self.slot.expire if is_newest else None, storage.clock.now())
+        if is_newest and changes.messages and not self.latest.sent:
+            changes.fields["series"] = secrets.randbits(62) + 1
 
     def _enqueue(self, head: Head, entries: Entries, is_deletion: bool, growth: int | None = None) -> Batch:
         store, data = self.slot.storage.store, None
@@ -353,23 +384,46 @@ class KeyState:
         step = self.slot.storage.store.entries_max
         for start in range(0, len(reminders), step):
             self._enqueue(self.latest, Changes(*reminders[start : start + step]).entries, True)
-        head = msgspec.structs.replace(self.latest, has_bundle=False)
+        head = msgspec.structs.replace(self.latest, has_bundle=False, is_erasing=False)
         return self._enqueue(head, Changes(Entry("bundle", BUNDLE, None)).entries, True)
 
     async def unbundle(self) -> None:
-        """Finish the expansion of a bundle that a failure has interrupted. This must precede any use of reminders."""
+        """Delete the reminders and set-aside messages from before an erase, and finish the expansion of a bundle.
+
+        This must precede any use of reminders, and setting a message aside.
+        """
         while True:
             await self.load()
             head = self.latest
-            entry = await self.get("bundle", BUNDLE)
-            if self.is_loaded and self.latest is head:  # otherwise another task may have expanded it
+            if head.is_erasing and self.committed.incarnation != head.incarnation:  # reminders may be on their way
+                await self.queue[-1].wait()
+                continue
+            erased = await self._erased_entries() if head.is_erasing else []
+            entry = None if erased else await self.get("bundle", BUNDLE)
+            # Another task may have done the same meanwhile. Calls change other fields, and must not hold this up.
+            if not self.is_loaded or (self.latest is not head and not self._is_still_erasing(head)):
+                continue
+            if not erased:
                 break
-        if entry is not None and entry.value:
+            await self.submit(Changes(*erased)).wait()
+        if entry is not None or head.has_bundle:
             was_idle = not self.queue
-            batch = self._expand(msgspec.msgpack.decode(entry.value, type=list[Entry]))
+            batch = self._expand(msgspec.msgpack.decode(entry.value, type=list[Entry]) if entry and entry.value else [])
             if was_idle:
                 self._send()
             await batch.wait()
+
+    def _is_still_erasing(self, head: Head) -> bool:
+        return head.is_erasing and self.latest.is_erasing and self.latest.incarnation == head.incarnation
+
+    async def _erased_entries(self) -> list[Entry]:
+        """Return the deletions of the first reminders or set-aside messages."""
+        storage = self.slot.storage
+        limit = min(storage.store.entries_max, PAGE_ENTRIES)
+        rows = await storage.read(storage.store.entries(self.address.component, "reminder", self.address, None, limit))
+        if rows:
+            return [Entry("reminder", row.name, None) for row in rows]
+        return [Entry("failed", entry.name, None) for entry in await self.scan("failed", b"", b"\xff", limit)]
 
     def _send(self) -> None:
         batch = self.queue[0]

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from quorate.app.model.context import fingerprint
-from quorate.app.model.slots import place_of
+from quorate.app.model.slots import Slot, place_of
 from quorate.app.state.store import Address
 
 __all__ = ["PAIR_BYTES", "Receipt", "StoredMessage", "message_name", "sequence_of"]
@@ -51,13 +51,21 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
     epoch: int = 0
     suspect: int = 0
     """The mark of a trial: the epoch in which the next message has started, and its number if it runs alone."""
+    sender: tuple[str, Slot, bytes] | None = None
+    """The address of the outbox, once a sweep is due that releases this receipt; see ``receipts.py``."""
+
+    def encode(self) -> bytes:
+        """Return the stored form, without the last fields if they are not set."""
+        return msgspec.msgpack.encode(msgspec.structs.astuple(self)[: 5 if self.sender else 4 if self.epoch else 2])
 
 
-def message_name(sender: Address, message: StoredMessage, sequence: int) -> bytes:
-    """Return the name of a message's entry. It does not depend on the number of slots."""
-    pair = fingerprint(
-        sender.component, sender.key, place_of(sender.slot), message.component, message.key, message.place
-    )
+def message_name(sender: Address, message: StoredMessage, sequence: int, series: int = 0) -> bytes:
+    """Return the name of a message's entry. It does not depend on the number of slots.
+
+    A key that has forgotten its sequence number begins another ``series``, so its earlier receipts do not apply.
+    """
+    parts = (sender.component, sender.key, place_of(sender.slot), message.component, message.key, message.place)
+    pair = fingerprint(*parts, series) if series else fingerprint(*parts)
     return f"{pair}{sequence:016x}".encode()
 
 

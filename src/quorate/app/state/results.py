@@ -38,7 +38,7 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
         entry = await state.get("result", _name(call_id))
         if entry is not None and entry.value:
             result = msgspec.msgpack.decode(entry.value, type=Result)
-    return None if result is None else result.replay(call_id)
+    return None if result is None else result.replay(call_id, head.incarnation)
 
 
 async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value: bytes) -> None:
@@ -47,7 +47,7 @@ async def keep_result(state: KeyState, changes: Changes, call_id: CallId, value:
     expires = now + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
     result = Result(
         call_id.caller, call_id.number, expires, msgspec.Raw(value), call_id.lowest, call_id.digest,
-        call_id.request_digest,
+        call_id.request_digest, changes.incarnation or head.incarnation,
     )  # fmt: skip
     if call_id.number:
         # A hot key has a result for each waiting call. Of a caller's calls in a row, only the first drops old ones.

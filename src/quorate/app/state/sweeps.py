@@ -1,4 +1,4 @@
-"""Frees the room of what has expired: results, heads that hold nothing else, and cleared maps.
+"""Frees the room of what has expired: results, receipts, heads that hold nothing else, cleared maps and erased keys.
 
 Many sweeps of a key run at a time, and their commits are merged as those of pipelined calls are. So a key cannot leave
 rows behind faster than they are deleted.
@@ -10,26 +10,39 @@ import asyncio
 from typing import Final
 from urllib.parse import unquote
 
-from quorate.app.state.changes import SWEEP_HEAD, Changes
-from quorate.app.state.key import KeyState
+from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
+from quorate.app.state.erasure import sweep_erased
+from quorate.app.state.key import PAGE_ENTRIES, KeyState
+from quorate.app.state.receipts import SWEEP_RECEIPT, release
 from quorate.app.state.store import Entry, Kind
+from quorate.app.state.tidying import ANY_MAP, tidy
 from quorate.client.keys import prefix_end
 
 __all__ = ["sweep"]
 
-PAGE_ENTRIES: Final = 100
 PAGES_MAX: Final = 8
 """The most commits that the sweep of one map has in the queue of its key."""
 
 
 async def sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
     """Handle a due entry of the kind "result", "sweep" or "bundle". Returns when it is due again, if at all."""
+    due = await _sweep(state, kind, name)
+    if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
+        await tidy(state)
+    return due
+
+
+async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
     if kind == "bundle":
         await state.unbundle()
         return None
     entry, now = await state.get(kind, name), state.slot.storage.clock.now()
     if entry is None or (entry.due or 0.0) > now:
         return None if entry is None else entry.due
+    if kind == "sweep" and name.startswith(SWEEP_RECEIPT):
+        return await release(state, name.removeprefix(SWEEP_RECEIPT))
+    if kind == "sweep" and name == SWEEP_ERASED:
+        return None if await sweep_erased(state) else now
     if kind == "sweep" and name != SWEEP_HEAD:
         return None if await _sweep_map(state, name) else now
     await state.load()
@@ -90,6 +103,6 @@ async def _forget_map(state: KeyState, prefix: bytes) -> None:
             del unused[name]
     generations = dict(state.latest.generations or {})
     if is_unused and state.failures == failures and generations.pop(name, None) is not None:
-        changes = Changes(generations=generations or {name: 0})  # other maps may have items, which need a head
+        changes = Changes(generations=generations or {ANY_MAP: state.latest.incarnation})
         changes.may_use_reserve = True
         await state.submit(changes, merge=True).wait()

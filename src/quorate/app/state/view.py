@@ -10,10 +10,8 @@ view becomes *stale*: it refuses all further writes, and the instance is replace
 from __future__ import annotations
 
 import asyncio
-import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any, Final, TypeVar, final
-from urllib.parse import quote
 
 import msgspec
 
@@ -22,13 +20,13 @@ from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
-from quorate.app.state.changes import Changes, Entries
+from quorate.app.state.changes import Changes
 from quorate.app.state.head import Head
-from quorate.app.state.key import Batch, KeyState, MapReader
+from quorate.app.state.key import Batch, KeyState
+from quorate.app.state.maps import StoredMap
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.results import make_room
 from quorate.app.state.store import Entry
-from quorate.client.keys import prefix_end
 from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["StateView"]
@@ -39,9 +37,6 @@ OUTBOX_MAX: Final = 10_000
 """The most messages that wait in the outbox of one key."""
 HANDLER_OUTBOX_MAX: Final = 100_000
 """The same for the handler of a message. An outbox may be full of messages whose handlers need room in it."""
-PAGE_ITEMS: Final = 256
-MAP_NAME_BYTES_MAX: Final = 100
-MAP_KEY_BYTES_MAX: Final = 512
 
 
 @final
@@ -57,11 +52,12 @@ class StateView(State):
         "_on_stale",
         "_owner",
         "_read_as",
-        "_read_item",
         "attempted_writes",
         "definition",
+        "eraser",
         "key",
         "pending",
+        "read_item",
         "refusal",
         "reminding",
     )  # fmt: skip
@@ -75,6 +71,8 @@ class StateView(State):
         """The last commit of this instance, until it has ended."""
         self.reminding: bytes | None = None
         """The reminder that is being delivered, unless its handler has replaced or deleted it."""
+        self.eraser: tuple[Context | None] | None = None
+        """The context that has erased the key. Any other one could write the erased state back."""
         self.attempted_writes = 0
         """How many writes have begun since the transaction did. One that raised counts as dropped."""
         self._on_stale = on_stale
@@ -86,7 +84,7 @@ class StateView(State):
         """The type as which the value was read; False once this instance has replaced it."""
         self._expected: Any = Any
         """The type that the last get() asked for."""
-        self._read_item: tuple[tuple[str, str], bytes] | None = None
+        self.read_item: tuple[tuple[str, str], bytes] | None = None
         """The map, the key and the bytes of the item that was read last."""
         self._ended: asyncio.Event | None = None
 
@@ -164,6 +162,20 @@ class StateView(State):
         self.attempted_writes += 1
         await self._write_value(())
 
+    async def erase(self) -> None:
+        """See :class:`State`."""
+        self.attempted_writes += 1
+        if self.definition.state != "store" and self._is_in_memory():
+            self._memory = ()
+        if self.definition.declaration.kind.startswith("daemon") and self.definition.state == "store":
+            raise ConfigError(f"all daemons of {self.definition.name} share their state: use delete() and clear()")
+        await self.prepare("state.erase()", format=3)
+        changes = self.edit()
+        changes.erase(self.key.latest)
+        self.eraser, self.reminding, self._read_as = (current.get(),), None, False
+        self._on_stale()
+        await self.save(changes)
+
     async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
         if self.definition.state != "store" and self._is_in_memory():
             self.edit()
@@ -198,23 +210,24 @@ class StateView(State):
         """See :class:`State`."""
         if self._is_in_memory():
             raise ConfigError(f"{self.key.shown} is declared with state='memory', which has no maps: use a dict")
-        return _Map(self, name, type)
+        return StoredMap(self, name, type)
 
     async def set_reminder(self, name: bytes, due: float | None) -> None:
         """Write a reminder, or delete it if ``due`` is None."""
         await self.prepare()
-        if self.key.latest.has_bundle:
+        while self.key.latest.has_bundle:
             await self.key.unbundle()
             await self.prepare()
         changes = self.edit()
         changes.add(Entry("reminder", name, None if due is None else b"", due))
+        changes.is_write |= due is not None or name != self.reminding  # the end of a delivery is not a write
         if name == self.reminding:
             self.reminding = None
         await self.save(changes)
 
     async def send(self, message: StoredMessage) -> None:
         """Add a message to the outbox. Raises Overloaded if it is full."""
-        await self.prepare("self.send()")
+        await self.prepare("self.send()", is_message=True)
         changes = self.edit()
         context, waiting = current.get(), self.key.latest.unsent + len(changes.messages)
         is_handler = context is not None and context.call_id is not None and context.call_id.is_for_message
@@ -250,11 +263,15 @@ class StateView(State):
 
     # Writing in the current context: prepare(), edit(), save()
 
-    async def prepare(self, feature: str = "", *, value_bytes: int = 0) -> None:
+    async def prepare(
+        self, feature: str = "", *, format: int = 2, value_bytes: int = 0, is_message: bool = False
+    ) -> None:
         """Load the key for a write, enable the feature that it needs, and make room for a large value."""
         try:
+            if is_message:
+                await self.key.slot.storage.formats.prepare_message()
             if feature:
-                await self.key.slot.storage.require(feature)
+                await self.key.slot.storage.require(feature, format)
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)
@@ -271,6 +288,8 @@ class StateView(State):
         if refusal is not None:
             self.mark_stale()
             raise type(refusal)(*refusal.args)
+        if self.eraser is not None and context is not self.eraser[0]:
+            raise Rejected(f"{self.key.shown} has been erased, so this instance may not write any more")
         if context is not None:
             context.has_written = True
             if context.is_read:
@@ -328,6 +347,8 @@ class StateView(State):
         if has_changes and self._changes is not None:
             if self._owner.refusal or self.refusal or self._failures != self.key.failures:
                 raise self.key.discarded()
+            if self.eraser is not None and self.eraser[0] is not self._owner:  # a task has erased the key meanwhile
+                raise self.key.discarded()
             self._submit(self._changes)
         self._owner.has_written = has_changes
         self._end()
@@ -358,131 +379,3 @@ class StateView(State):
             await self.pending.wait()
         if self.refusal is not None:
             raise self.key.discarded()
-
-
-@final
-class _Map(StateMap[T]):
-    """An item is the entry ``<map>/<generation>/<key>``. Clearing a map starts its next generation."""
-
-    def __init__(self, view: StateView, name: str, type: type[T]) -> None:
-        self._view = view
-        self._name = name
-        self._quoted = quote(_encode_text(name, "name of a map", MAP_NAME_BYTES_MAX), safe="").encode()
-        self._type = type
-
-    def _generation(self, head: Head) -> int:
-        changes = self._view.transaction()
-        if changes is not None and self._name in changes.generations:
-            return changes.generations[self._name]
-        return (head.generations or {}).get(self._name, 0)
-
-    def _entry_name(self, head: Head, key: str) -> bytes:
-        return b"%b/%d/%b" % (
-            self._quoted,
-            self._generation(head),
-            _encode_text(key, "key of a map", MAP_KEY_BYTES_MAX),
-        )
-
-    def _decode(self, key: str, data: bytes) -> T:
-        try:
-            value: T = self._view.definition.extensions.codec.decode(data, self._type)
-        except msgspec.DecodeError as error:
-            raise InvalidArgument(
-                f"the item {key!r} in the map {self._name!r} of {self._view.key.shown} does not fit "
-                f"{getattr(self._type, '__name__', self._type)}: {error}. Use a type that accepts the stored items"
-            ) from None
-        return value
-
-    async def get(self, key: str, *, default: T | None = None) -> Any:
-        view = self._view
-        await view.prepare_read()
-        name, changes = self._entry_name(view.head(), key), view.transaction()
-        entry = None if changes is None else changes.entries.get(("item", name))
-        entry = entry or await view.key.get("item", name, pending=view.sees_pending())
-        if entry is None or entry.value is None:
-            return default
-        view._read_item = (self._name, key), entry.value
-        return self._decode(key, entry.value)
-
-    async def put(self, key: str, value: T) -> None:
-        self._view.attempted_writes += 1
-        view = self._view
-        data, misfit = view.encode(value, self._type)
-        if misfit:
-            raise InvalidArgument(
-                f"the item {key!r} does not fit the map {self._name!r} of {view.key.shown}, which holds "
-                f"{name_of(self._type)}: {misfit}. Convert the value, or pass its type to state.map()"
-            )
-        if view._read_item is not None and view._read_item[0] == (self._name, key):
-            view.warn_of_dropped_fields(view._read_item[1], self._type, data)
-        await self._write(key, data)
-
-    async def delete(self, key: str) -> None:
-        self._view.attempted_writes += 1
-        await self._write(key, None)
-
-    def _edit(self) -> tuple[Changes, Head]:
-        key = self._view.key
-        if key.unused_maps:
-            key.unused_maps.pop(self._name, None)
-        return self._view.edit(), key.latest
-
-    async def _write(self, key: str, data: bytes | None) -> None:
-        await self._view.prepare("self.state.map()")
-        changes, head = self._edit()
-        changes.add(Entry("item", self._entry_name(head, key), data))
-        if data is not None and not head.generations:  # only keys with a head are listed
-            changes.generations.setdefault(self._name, 0)
-        await self._view.save(changes)
-
-    async def clear(self) -> None:
-        self._view.attempted_writes += 1
-        await self._view.prepare("self.state.map()")
-        key = self._view.key
-        if key.size > key.slot.storage.store.value_max // 2:  # the head gets the name of this map
-            await self._view.prepare(value_bytes=sum(map(len, key.latest.value)) + len(self._quoted))
-        changes, head = self._edit()
-        changes.add(Entry("sweep", self._entry_name(head, ""), b"", 0.0))
-        changes.generations[self._name] = self._generation(head) + 1
-        await self._view.save(changes)
-
-    async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, T]]:
-        await self._view.prepare_read()
-        head, state = self._view.head(), self._view.key
-        reader = MapReader(self._entry_name(head, ""))
-        readers = state.map_readers = state.map_readers or weakref.WeakSet()  # an iteration may be left unfinished
-        readers.add(reader)
-        start = self._entry_name(head, prefix)
-        end = prefix_end(start)
-        while start < end:
-            unsaved = self._unsaved()  # first, because a commit that ends during the scan leaves the queue
-            page = await state.scan("item", start, end, PAGE_ITEMS)
-            if reader.is_cleared:
-                raise Rejected(
-                    f"the map {self._name!r} of {state.shown} was cleared while items() was reading it: start again"
-                )
-            stop = page[-1].name + b"\0" if len(page) == PAGE_ITEMS else end
-            page += [entry for entry in unsaved.values() if entry.kind == "item" and start <= entry.name < stop]
-            for name, data in sorted({entry.name: entry.value for entry in page}.items()):
-                if data is not None:
-                    key = name[len(reader.generation) :].decode()
-                    yield key, self._decode(key, data)
-            start = stop
-
-    def _unsaved(self) -> Entries:
-        """Return the entries that the current context sees and the store may not have yet."""
-        entries: Entries = {}
-        for batch in self._view.key.queue if self._view.sees_pending() else ():
-            entries.update(batch.entries)
-        changes = self._view.transaction()
-        return entries if changes is None else entries | changes.entries
-
-
-def _encode_text(text: str, role: str, bytes_max: int) -> bytes:
-    try:
-        data = str.encode(text)
-    except (TypeError, UnicodeError):
-        raise InvalidArgument(f"invalid {role} {text!r}: expected text that UTF-8 can encode") from None
-    if len(data) > bytes_max:
-        raise InvalidArgument(f"the {role} has {len(data)} bytes: expected at most {bytes_max}")
-    return data

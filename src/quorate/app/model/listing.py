@@ -1,0 +1,36 @@
+"""An iterator that serves ``async for`` in coroutines, and ``for`` in plain ``def`` methods."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import TypeVar
+
+from quorate.app.model.functions import wait
+
+__all__ = ["Listing"]
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Listing(AsyncIterator[T_co]):
+    """Values that are read page by page: use ``async for``, or ``for`` in a plain ``def`` method."""
+
+    def __init__(self, values: AsyncIterator[T_co]) -> None:
+        self._values = values
+
+    async def __anext__(self) -> T_co:
+        return await anext(self._values)
+
+    async def aclose(self) -> None:
+        """End the iteration early. Dropping the iterator does the same."""
+        if (close := getattr(self._values, "aclose", None)) is not None:
+            await close()
+
+    def __iter__(self) -> Iterator[T_co]:
+        while values := wait(self._next()):
+            yield values[0]
+
+    async def _next(self) -> list[T_co]:
+        async for value in self:
+            return [value]
+        return []

@@ -1,0 +1,30 @@
+"""What stored state has to know about its app. ``placement/formats.py`` implements it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from quorate.app.state.store import Address
+
+__all__ = ["Formats"]
+
+
+class Formats(Protocol):
+    """The features that are enabled in an app, so that no worker can misread them."""
+
+    @property
+    def is_newest(self) -> bool:
+        """Whether heads of format 3 may be written."""
+
+    @property
+    def releases_receipts(self) -> bool:
+        """Whether messages name their senders, and receipts are deleted."""
+
+    def locate(self, address: Address) -> Address:
+        """Return a stored address with its current slot."""
+
+    async def require(self, feature: str, format: int = 2) -> None:
+        """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
+
+    async def prepare_message(self) -> None:
+        """Decide whether a new app releases receipts. This precedes each message."""
