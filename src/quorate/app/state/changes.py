@@ -94,7 +94,7 @@ class Changes:
     def growth(self) -> int:
         """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
         parts = (self.fields.get("value"), self.fields.get("results", ())[-1:], self.generations)
-        return len(msgspec.msgpack.encode(parts)) + COUNTER_BYTES
+        return len(msgspec.msgpack.encode((*parts, self.fields.get("indexed")))) + COUNTER_BYTES
 
     def apply(self, address: Address, head: Head) -> Head:
         """Return the new head, and add the entries that follow from it."""

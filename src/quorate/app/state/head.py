@@ -2,7 +2,7 @@
 
 A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
 must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
-protects the last four fields from Quorate 0.2.
+protects the later fields from Quorate 0.2.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ __all__ = ["EMPTY", "Head", "Result", "decode_head", "encode_head"]
 
 _FORMAT_2: Final = b"\x02"
 _FORMAT_3: Final = b"\x03"
+FORMAT_2_FIELDS: Final = 9
 ERASED: Final = -1
 """The incarnation of a result whose contents have been removed."""
 
@@ -83,6 +84,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A random number for the sequence numbers since ``sent`` was last 0; see ``message_name``."""
     written_by: float = 0.0
     """A time that is not before the last write, if the component has ``expire=``. 0 means that it is not known."""
+    indexed: tuple[bytes, ...] = ()
+    """The names of the key's index rows."""
 
     def generation(self, map: str) -> int:
         """Return the generation of a map's current items."""
@@ -136,12 +139,12 @@ _decode: Final = msgspec.msgpack.Decoder(Head).decode
 
 def encode_head(head: Head) -> bytes:
     """Return the bytes of a head; empty if nothing has to be stored."""
-    if head.incarnation or head.series or head.written_by:
+    if head.incarnation or head.series or head.written_by or head.indexed:
         return _FORMAT_3 + _encode(head)
     if head.sent or head.generations or head.spilled_until:
-        return _FORMAT_2 + _encode(msgspec.structs.astuple(head)[:-4])
+        return _FORMAT_2 + _encode(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
     if head.has_sweep or head.has_bundle:
-        return _encode(msgspec.structs.astuple(head)[:-4])
+        return _encode(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
     return _encode((head.schema, head.value, head.results)) if head.value or head.results else b""
 
 
