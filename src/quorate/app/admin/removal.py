@@ -41,7 +41,7 @@ from quorate.errors import InvalidArgument, Rejected
 if TYPE_CHECKING:
     from quorate.app.state.postgres.catalog import Catalog
 
-__all__ = ["Removal", "open_removal"]
+__all__ = ["Removal", "open_removal", "open_rows"]
 
 JOBS: Final = "jobs"
 REMOVING: Final = " (`quorate app remove` has not finished)"
@@ -68,6 +68,25 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
         if is_database and catalog is None:
             raise other_store(admin.name, record, Record().shown)
         yield removal
+
+
+@contextlib.asynccontextmanager
+async def open_rows(admin: Admin, record: Record, url: str) -> AsyncIterator[BulkStore]:
+    """Open all rows of an app in the cluster, or in the database at ``url``."""
+    with open_catalog(admin.name, CLUSTER if record.identity == CLUSTER else url) as catalog:
+        if record.identity != CLUSTER and catalog is None:
+            raise other_store(admin.name, record, Record().shown)
+        yield await _open_store(admin, record, catalog)
+
+
+async def _open_store(admin: Admin, record: Record, catalog: Catalog | None) -> BulkStore:
+    if catalog is None:
+        daemons = {name for name, value in admin.table.declarations.items() if value.kind.startswith("daemon")}
+        return ClusterRows(admin.client, daemons)
+    registration = await find_registration(catalog, admin.name, record)
+    if registration.cluster not in ("", record.cluster):
+        raise other_cluster(admin.name, catalog)
+    return catalog.open_store(registration, registration.cluster)
 
 
 @final
@@ -162,14 +181,7 @@ class Removal:
         await admin.client.transaction().then(op.delete(SECRET), op.delete(RECORD)).commit()
 
     async def _open_store(self) -> BulkStore:
-        admin, catalog = self._admin, self._catalog
-        if catalog is None:
-            daemons = {name for name, value in admin.table.declarations.items() if value.kind.startswith("daemon")}
-            return ClusterRows(admin.client, daemons)
-        registration = await find_registration(catalog, admin.name, self._record)
-        if registration.cluster not in ("", self._record.cluster):
-            raise other_cluster(admin.name, catalog)
-        return catalog.open_store(registration, registration.cluster)
+        return await _open_store(self._admin, self._record, self._catalog)
 
     async def _rows(self, store: BulkStore) -> AsyncIterator[list[Row]]:
         key = None if self._job is None else self._job.encode()

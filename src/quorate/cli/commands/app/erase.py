@@ -1,0 +1,92 @@
+"""``quorate app erase`` and ``release-receipts``."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from quorate.cli import visible
+from quorate.cli.commands.app.admin import app_argument, connect_admin, store_option
+from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import KEY
+from quorate.cli.output.formats import readable, report_done
+
+if TYPE_CHECKING:  # the framework has optional dependencies
+    from quorate.app.admin.receipts import Released
+    from quorate.app.state.store import Address
+
+__all__ = ["ERASE_COMMANDS"]
+
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.command()
+@app_argument
+@click.argument("component")
+@click.argument("key", type=KEY, required=False)
+@yes_option
+@store_option
+@client_options
+def erase(component: str, key: bytes | None, yes: bool, store: str, as_json: bool, **target: Any) -> None:
+    """Permanently erase KEY with all that it has stored.
+
+    The command asks for confirmation. Messages that the key has sent are still delivered. A singleton has no KEY.
+    """
+    from quorate.app.admin.readers import open_reader
+    from quorate.app.admin.state import Inspector, find_address
+    from quorate.app.admin.values import key_fields
+    from quorate.app.hosting.requests import Erase
+
+    async def survey() -> tuple[Address, bool]:
+        async with connect_admin(**target) as admin, open_reader(admin, store) as reader:
+            address = await find_address(admin, component, key)
+            head = await Inspector(admin, reader).head(address)
+            return address, bool(head.value or head.generations)
+
+    async def run() -> None:
+        async with connect_admin(**target) as admin:
+            await admin.change(Erase(address))
+
+    address, had_state = asyncio.run(survey())
+    subject = f"{component} {readable(address.key)}".rstrip()
+    contents = "its value, maps, reminders, set-aside messages and kept results"
+    hint = "" if had_state else " It has neither a value nor maps, so check the spelling of the key."
+    click.echo(visible(f"This erases {subject} with {contents}.{hint}"), err=True)
+    if not yes:
+        click.confirm("It cannot be undone. Continue?", abort=True, err=True)
+    asyncio.run(run())
+    report_done(as_json, f"erased {subject}", component=component, **key_fields(address.key), had_state=had_state)
+
+
+@click.command("release-receipts")
+@app_argument
+@yes_option
+@store_option
+@client_options
+def release_receipts(yes: bool, store: str, as_json: bool, **target: Any) -> None:
+    """Let an upgraded APP delete the receipts of messages.
+
+    Quorate 0.2 kept a row forever for each pair of sender and receiver. The command deletes those rows, and lets workers
+    delete new ones. Afterward, workers of Quorate 0.2 cannot start. Run it while the app runs; it can be repeated.
+    """
+    from quorate.app.admin import receipts
+
+    async def run() -> Released:
+        async with connect_admin(**target) as admin:
+            return await receipts.release_receipts(admin, store)
+
+    if not yes:
+        click.confirm("After this, the app cannot go back to Quorate 0.2. Continue?", abort=True, err=True)
+    released, kept, untouched = asyncio.run(run())
+    text = f"receipts are released from now on; older ones: {released:,} released, {kept:,} kept"
+    if untouched is not None:
+        text = f"receipts are released from now on; older ones stay in {untouched}, which this command cannot read"
+    elif kept:
+        advice = "The kept ones belong to daemons, or to keys that were in use or have no worker: repeat this later."
+        click.echo(advice, err=True)
+    report_done(as_json, text, released=released, kept=kept)
+
+
+ERASE_COMMANDS: Final = (erase, release_receipts)
