@@ -18,7 +18,7 @@ from quorate.app.admin.archive import write_archive
 from quorate.app.admin.removal import REMOVING
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.model.slots import Declaration
-from quorate.app.placement.table import MARKER
+from quorate.app.placement.table import MARKERS
 from quorate.app.state.cluster import ClusterRows
 from quorate.app.state.store import Row
 from quorate.errors import ConfigError, ConnectionLost
@@ -153,7 +153,7 @@ class TestTransfer:
                 with pytest.raises(ConfigError, match="`quorate app import` has not finished"):
                     deposit(new, store)
             if count > 1:
-                assert MARKER.encode() in rows_of(new, "live/components/")[0][1]
+                assert MARKERS[2].encode() in rows_of(new, "live/components/")[0][1]
             run("import", "state", "--url", new, "--store", store)
             assert deposit(new, store) == 100
         assert count > 6

@@ -26,6 +26,7 @@ from quorate.app.hosting.capacity import THREADS
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.janitor import Janitor
 from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
 from quorate.app.hosting.orphans import watch_orphans
@@ -47,7 +48,7 @@ from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import FORMAT, SECRET, Worker
+from quorate.app.placement.table import NEWEST_FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.binding import open_store
 from quorate.app.state.cluster import ClusterStore
@@ -207,7 +208,8 @@ class Running:
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
         facilities = Facilities(self.runtime, tasks, self.deadlines, problems, used=self.used)
-        storage = Storage(self.store, self.clock, guard.require)
+        expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
+        storage = Storage(self.store, self.clock, guard, expiries)
         self.host = host = Host(definitions, facilities, storage, self.watcher, self.caller, self.provide)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
@@ -234,7 +236,7 @@ class Running:
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
-            encrypted=peers.encryption is not None, takes_over=True, format=FORMAT, orders_messages=True,
+            encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
         )  # fmt: skip
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if self._ttl is None else self._ttl
         self.membership = Membership(
@@ -265,6 +267,7 @@ class Running:
         background += [vitals.run(self.name), share_metrics(self.app.name)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
+        await stack.enter_context(contextlib.closing(Janitor(host, definitions.values(), storage, table))).start()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None

@@ -282,7 +282,7 @@ class Inspector:
 
 
 def _folder(head: Head, map: str) -> bytes:
-    return f"{quote(map, safe='')}/{(head.generations or {}).get(map, 0)}/".encode()
+    return f"{quote(map, safe='')}/{head.generation(map)}/".encode()
 
 
 def _message(row: Row) -> StoredMessage:

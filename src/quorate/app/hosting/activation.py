@@ -166,6 +166,8 @@ class Activation(Turns):
         if self.activating is not None:
             await asyncio.wait([self.activating])
         await self.drain()
+        if reason == "failed" and self.state.eraser is not None and self.state.refusal is None:
+            reason = "erased"
         if self._needs_hook and type(self.component).on_deactivate is not Component.on_deactivate:
             until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline
             limit = max(until - time.monotonic(), CANCEL_SECONDS)

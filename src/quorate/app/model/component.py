@@ -100,7 +100,7 @@ class Component(Generic[K]):
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
         """Clean up after the last call. Not called if the process dies. ``reason``: "idle", "moved", "lost",
-        "changed", "failed" or "stopped".
+        "changed", "erased", "failed" or "stopped".
 
         ``deadline`` is in seconds of ``time.monotonic()``. After it, the next owner takes over.
         """

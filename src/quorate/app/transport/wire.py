@@ -128,6 +128,8 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     is_for_message: bool = False
     request_digest: bytes = b""
     """See :class:`CallId` for these three."""
+    sender: tuple[str, Slot, bytes] | None = None
+    """The component, slot and key that have sent the message, if the app releases receipts."""
 
 
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
