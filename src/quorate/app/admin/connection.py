@@ -15,7 +15,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
-from quorate.app.hosting.requests import ADMIN, Request, Settle, Write
+from quorate.app.hosting.requests import ADMIN, Erase, Release, Request, Settle, Write
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.slots import Declaration
@@ -139,7 +139,7 @@ class Admin:
                 break
         raise answered or NoWorker(f"no worker of the app {self.name} answers: {reason}")
 
-    async def change(self, request: Write | Settle) -> Any:
+    async def change(self, request: Write | Settle | Erase | Release) -> Any:
         """Send a change to the owner of its key. It is repeated only while it certainly has not happened."""
         await self.check_may_write()
         address, deadline = request.address, time.monotonic() + self.timeout

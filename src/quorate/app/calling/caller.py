@@ -170,6 +170,8 @@ class Caller:
         if number - lowest > 2 * len(in_flight):
             call.extra = call.extra or Extra()
             call.extra.still_open = tuple(itertools.islice(in_flight, STILL_OPEN_MAX))
+            if number - call.extra.still_open[-1] > 2 * len(in_flight):  # too many are slow: leave them this name
+                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
         doubts: list[object] = []
         try:
             return await self.send(reference, method, call, doubts.append)

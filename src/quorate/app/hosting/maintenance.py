@@ -17,16 +17,19 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.hosting.chores import Chore
+from quorate.app.hosting.erasing import serve_erasing
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.outbox import receiver_of
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import (
     Entries,
+    Erase,
     Examine,
     Keys,
     Load,
     Measure,
     ParseKey,
+    Release,
     Request,
     Scan,
     Settle,
@@ -102,6 +105,8 @@ class Maintenance:
                 owned = self._owned(address)
                 async with self._host.courier.hold(Chore.of(owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
+            case Erase(address) | Release(address):
+                return await serve_erasing(self._host, self._owned(address), request, start_by)
             case Write(address):
                 owned = self._owned(address)
                 write = functools.partial(self._write, owned, request)

@@ -13,7 +13,7 @@ import msgspec
 from quorate.app.state.store import Address, Kind, Row
 
 __all__ = [
-    "ADMIN", "Entries", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "Request", "Scan", "Settle",
+    "ADMIN", "Entries", "Erase", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "Release", "Request", "Scan", "Settle",
     "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
@@ -114,4 +114,20 @@ class Settle(msgspec.Struct, tag=True):
     """The names of those among them that a retry runs out of order."""
 
 
-Request: TypeAlias = Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | WriteIf | Settle
+class Erase(msgspec.Struct, tag=True):
+    """Erase a key, as ``state.erase()`` does."""
+
+    address: Address
+
+
+class Release(msgspec.Struct, tag=True):
+    """Release receipts of a key that name no sender, and return how many; see ``admin/receipts.py``."""
+
+    address: Address
+    receipts: tuple[tuple[bytes, bytes, Address | None], ...]
+    """Each with its pair, its value, and its sender if that has messages of the pair."""
+
+
+Request: TypeAlias = (
+    Erase | Release | Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | WriteIf | Settle
+)

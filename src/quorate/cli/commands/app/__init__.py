@@ -10,6 +10,7 @@ import importlib
 import click
 
 from quorate.cli.commands.app import call, jobs, run
+from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
 from quorate.cli.commands.app.transfer import TRANSFER_COMMANDS
@@ -18,7 +19,9 @@ from quorate.errors import ConfigError
 __all__ = ["app"]
 
 
-@click.group(commands=[run.run, call.call, jobs.jobs, *PLACEMENT_COMMANDS, *STATE_COMMANDS, *TRANSFER_COMMANDS])
+@click.group(
+    commands=[run.run, call.call, jobs.jobs, *PLACEMENT_COMMANDS, *STATE_COMMANDS, *ERASE_COMMANDS, *TRANSFER_COMMANDS]
+)
 def app() -> None:
     """Run and manage the workers of an app.
 
