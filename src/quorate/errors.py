@@ -13,7 +13,9 @@ This module imports nothing else of Quorate. The tree is part of the public inte
     ├ LimitExceeded
     ├ ConfigError
     ├ EmptyRing        (also LookupError)
-    ├ CallFailed       the called component raised an error
+    ├ CallFailed       the called component raised an error          ← StepFailed
+    ├ WaitTimeout      the run of a workflow has waited in vain
+    ├ Canceled         the run of a workflow was canceled
     └ NodeFailed       the node in this process has stopped          ← StorageError, InvariantBroken
 """
 
@@ -23,6 +25,7 @@ __all__ = [
     "AccessDenied",
     "CallCycle",
     "CallFailed",
+    "Canceled",
     "Compacted",
     "ConfigError",
     "ConnectionLost",
@@ -42,9 +45,11 @@ __all__ = [
     "Rejected",
     "RequestTimeout",
     "SessionLost",
+    "StepFailed",
     "StorageError",
     "Unreachable",
     "Unsupported",
+    "WaitTimeout",
 ]
 
 
@@ -175,6 +180,18 @@ class CallFailed(QuorateError):
     def original(self) -> CallFailed:
         """The failure of the innermost nested call that led to this one, or else this one itself."""
         return self.__cause__.original if isinstance(self.__cause__, CallFailed) else self
+
+
+class StepFailed(CallFailed):
+    """The last attempt at a step of a workflow has failed. ``type`` and ``text`` are those of its exception."""
+
+
+class WaitTimeout(QuorateError):
+    """The run of a workflow has waited for a signal or for another run until its timeout."""
+
+
+class Canceled(QuorateError):
+    """The run of a workflow was canceled. This is raised once in ``run``, and by ``result()`` if it ends the run."""
 
 
 class NodeFailed(QuorateError):

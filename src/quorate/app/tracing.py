@@ -47,6 +47,10 @@ class Tracing(Observer):
         context.attach(trace.set_span_in_context(span, parent))  # the context variables end with the invocation
         return functools.partial(_end, span)
 
+    def resume(self, headers: Mapping[str, str]) -> None:
+        """See :class:`Observer`."""
+        context.attach(propagate.extract(headers, context.Context()))
+
     def commit(self, component: str) -> Finish:
         """See :class:`Observer`."""
         return functools.partial(_end, self._tracer.start_span(f"commit {component}", kind=SpanKind.CLIENT))

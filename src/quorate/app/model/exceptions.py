@@ -119,7 +119,7 @@ class Exceptions:
             failure.__cause__, failure._declared = error.original, error._declared
             failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
         else:
-            failure._declared = self._encode(error)
+            failure._declared = self.encode(error)
             failure._is_outage, failure._is_prevented = _is_outage(error), is_prevention(error)
         shown = _shortened(str(failure))
         if failure._is_outage:  # every retry of every key fails in the same way
@@ -139,7 +139,13 @@ class Exceptions:
         self._tracebacks[name] += 1
         return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
 
-    def _encode(self, error: BaseException) -> bytes:
+    @staticmethod
+    def text_of(error: BaseException) -> str:
+        """Return the text of an exception, even if its ``__str__`` raises."""
+        return _text_of(error)
+
+    def encode(self, error: BaseException) -> bytes:
+        """Return the bytes of a declared exception, and nothing for any other."""
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""

@@ -21,7 +21,7 @@ __all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoi
 class CallInfo(msgspec.Struct, frozen=True):
     """What middleware knows about an invocation.
 
-    ``kind`` is "call", "read", "cast", "stream", "message", "reminder", "timer", "job" or "broadcast".
+    ``kind`` is "call", "read", "cast", "stream", "message", "reminder", "timer", "job", "broadcast" or "step".
     """
 
     kind: str
@@ -66,6 +66,9 @@ class Observer:
     def inject(self, headers: dict[str, str]) -> None:
         """Add headers to an outgoing call or message."""
 
+    def resume(self, headers: Mapping[str, str]) -> None:
+        """The current context goes on with work that began under these headers, such as the run of a workflow."""
+
     def count(self, event: str, component: str) -> None:
         """An event has occurred, such as "activated", "slot_taken", "slot_moved", "interrupted" or "dropped"."""
 
@@ -85,6 +88,8 @@ class Extensions:
         self.observers: Final[list[Observer]] = []
         self.injectors: Final[list[Observer]] = []
         """The observers that add headers. Without one, outgoing calls need no extra work."""
+        self.hidden: Final[set[tuple[str, str]]] = set()
+        """Quorate's own methods in the components of workflows, which middleware and observers do not see."""
 
     def add_observer(self, observer: Observer) -> None:
         """Add an observer, or replace the one of the same class."""
@@ -93,13 +98,17 @@ class Extensions:
 
     def around(self, call: CallInfo, proceed: Proceed) -> Awaitable[Any]:
         """Run user code inside all middleware. The first one that was declared is the outermost."""
+        if self.hidden and (call.component, call.method) in self.hidden:
+            return proceed()
         for middleware in reversed(self.middleware):
             proceed = functools.partial(middleware, call, proceed)
         return proceed()
 
     def observe(self, call: CallInfo) -> list[Finish]:
         """Tell the observers that an invocation begins."""
-        finishes = []
+        finishes: list[Finish] = []
+        if self.hidden and (call.component, call.method) in self.hidden:
+            return finishes
         for observer in self.observers:  # a comprehension costs a call of its own before Python 3.12
             if (finish := observer.invoke(call)) is not None:
                 finishes.append(finish)  # noqa: PERF401
@@ -109,6 +118,11 @@ class Extensions:
         """See :class:`Observer`."""
         for observer in self.observers:
             observer.count(event, component)
+
+    def resume(self, headers: Mapping[str, str] | None) -> None:
+        """See :class:`Observer`."""
+        for observer in self.injectors:
+            observer.resume(headers or {})
 
     def late(self, kind: str, component: str, seconds: float) -> None:
         """See :class:`Observer`."""

@@ -21,7 +21,6 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias, Union, final, g
 
 import msgspec
 
-from quorate.app.model.component import Component
 from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["Lifespan", "Provided", "Resources", "parameter_class"]
@@ -88,7 +87,7 @@ class Resources:
         """Add the resources of a lifespan."""
         self._yielded.add(yielded, source)
 
-    def for_component(self, cls: type[Component[Any]]) -> dict[str, object]:
+    def for_component(self, cls: type[Any]) -> dict[str, object]:
         """Return the resources for the annotated attributes of a class. Raises ConfigError."""
         return self._select(f"{cls.__name__}.", _attributes(cls))
 
@@ -172,9 +171,10 @@ def parameter_class(function: Callable[..., Any], parameter: inspect.Parameter) 
     return _class_of(_resolve(parameter.annotation, namespace))
 
 
-def _attributes(component: type[Component[Any]]) -> Iterable[_Need]:
+def _attributes(component: type[Any]) -> Iterable[_Need]:
     needs: dict[str, _Need] = {}
-    bases = component.__mro__[: component.__mro__.index(Component)]
+    root = next(base for base in reversed(component.__mro__) if "__quorate__" in vars(base))  # Component or Workflow
+    bases = component.__mro__[: component.__mro__.index(root)]
     members = [member for base in bases for member in vars(base).values() if inspect.isfunction(member)]
     assigned = {name for member in members for name in _assigned(getattr(inspect.unwrap(member), "__code__", None))}
     for base in reversed(bases):
@@ -187,7 +187,7 @@ def _attributes(component: type[Component[Any]]) -> Iterable[_Need]:
             else:
                 is_required = isinstance(annotation, str) or (cls is not None and cls is annotation)
                 needs[name] = _Need(name, cls, is_required and name not in assigned)
-    return [need for name, need in needs.items() if name not in _annotations(Component)]
+    return [need for name, need in needs.items() if name not in _annotations(root)]
 
 
 def _annotations(cls: type) -> dict[str, Any]:

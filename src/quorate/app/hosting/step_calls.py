@@ -1,0 +1,104 @@
+"""An idempotent call from the run of a workflow, as its receiver sees it.
+
+It waits for its turn as a message does, and keeps its result as a call with an ``idempotency_key=`` does;
+``state/runs.py`` decides for how long. A run that gives up on a call sends it once more with ``skip``. The receiver
+then returns the result if there is one, and otherwise records the skip in its place, so that no copy can run later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.hosting.capacity import Line
+from quorate.app.hosting.delivery import ANSWER_SECONDS, MESSAGE_SECONDS
+from quorate.app.hosting.incoming import Idempotent
+from quorate.app.hosting.invocation import Refused
+from quorate.app.hosting.reminders import begin_trial
+from quorate.app.hosting.trials import Trials, worker_lost
+from quorate.app.model.component import Component
+from quorate.app.model.context import fingerprint
+from quorate.app.model.methods import Method
+from quorate.app.placement.table import Table
+from quorate.app.state.store import Entry
+from quorate.app.state.view import StateView
+from quorate.app.transport.wire import Call, SendAnswer
+from quorate.errors import CallFailed, InvalidArgument, Moved, QuorateError
+
+__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "STEP", "StepCall", "verdict_of"]
+
+STEP: Final = b"step"
+"""The ``message`` of such a call. ``sender`` is the run, and ``after`` the epoch of the run's owner."""
+SKIPPED: Final = 127
+ERASED: Final = 126
+DIFFERENT: Final = 125
+"""The MessagePack extension types of answers that are not results. A skip contains the reason that the run gave."""
+
+
+def _encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)))
+
+
+def verdict_of(answer: bytes) -> tuple[int, bytes]:
+    """Return the extension type and the contents of an answer. The type of a result is 0."""
+    if answer[0] in b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8":
+        value = msgspec.msgpack.decode(answer)
+        if isinstance(value, msgspec.msgpack.Ext) and value.code in (SKIPPED, ERASED, DIFFERENT):
+            return value.code, bytes(value.data)
+    return 0, answer
+
+
+@final
+class StepCall(Idempotent):
+    """One attempt at a call from a run, or its skip."""
+
+    limit: float
+
+    def __init__(
+        self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float, trials: Trials, table: Table
+    ) -> None:
+        super().__init__(call, method, line, send, arrived_at)
+        self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
+        self.limit = method.timeout or MESSAGE_SECONDS
+        self.start_by = arrived_at + max(call.seconds - self.limit - ANSWER_SECONDS, call.seconds / 10)
+        self._trials = trials
+        self._table = table
+
+    async def _find_earlier(self, state: StateView) -> Any:
+        assert self.extra.sender is not None, "a run names itself"
+        claim = self._table.claim(*self.extra.sender[:2])
+        if claim is None or claim.epoch != self.extra.after:  # a later owner may have settled the call long ago
+            raise Moved("the run that made this call does not belong to its worker any more")
+        try:
+            return await super()._find_earlier(state)
+        except CallFailed:
+            return _encode_verdict(ERASED)
+        except InvalidArgument:
+            return _encode_verdict(DIFFERENT)
+
+    async def _run_method(self, component: Component[Any], state: StateView) -> Any:
+        if self.extra.skip:
+            return None
+        if not self.extra.inherited:
+            return await super()._run_method(component, state)
+        async with contextlib.AsyncExitStack() as stack:
+            subject = Entry("result", fingerprint(self.id.caller).encode(), None, 0.0)
+            try:
+                verdict = await begin_trial(state.key, subject, self._trials, stack)
+            except QuorateError as error:
+                raise Refused(error) from None
+            if verdict is not None:
+                raise Refused(worker_lost(f"{state.key.shown}: {self.name}()"))
+            return await super()._run_method(component, state)
+
+    def _encode(self, result: Any) -> bytes:
+        return bytes(_encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`. A call that can never finish has failed, or its run would repeat it forever."""
+        if error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
+            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        super().answer(result, error)

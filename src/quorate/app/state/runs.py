@@ -1,0 +1,66 @@
+"""What the lower layers know about the runs of workflows: one reminder, and how long the result of a call is needed.
+
+The id of a call from a run names that run, and nested calls derive their ids from it. So the sweep of any such result
+can ask the store whether the run might repeat the call, and no message has to release it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.state.changes import Changes
+from quorate.app.state.head import Result, decode_head
+from quorate.app.state.key import KeyState
+from quorate.app.state.store import Address, Entry
+
+__all__ = ["HOLD_SECONDS", "RUNNING", "STEP_RESULT", "RunHead", "caller_of", "hold_result"]
+
+RUNNING: Final = b"quorate: running"
+"""The reminder of a run that is running or stuck. It is for the next owner of the slot, so it is never overdue."""
+STEP_RESULT: Final = b"step:"
+HOLD_SECONDS: Final = 3600.0
+"""A result is kept at least this long, for copies of its call that are still on their way."""
+HOLD_AGAIN_SECONDS: Final = 6 * 3600.0
+
+
+class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The first fields of a run's record. A run that waits or has ended has no open call."""
+
+    incarnation: str
+    is_waiting: bool = False
+    ended: float | None = None
+
+
+def caller_of(run: Address, step_id: str) -> str:
+    """Return the ``caller`` in the id of a call from a run. A step id begins with the run's incarnation."""
+    return f"{STEP_RESULT.decode()}{run.component}:{run.key.hex()}:{step_id}"
+
+
+async def hold_result(state: KeyState, name: bytes) -> float | None:
+    """Postpone the expiry of a result if its run may still repeat the call. Returns the new time, if there is one."""
+    storage = state.slot.storage
+    _, component, key, step_id = name.decode().split(":", 3)
+    address = storage.formats.locate(Address(component, 0, bytes.fromhex(key)))
+    value = decode_head((await storage.read(storage.store.load(address)))[1]).value
+    try:
+        run = msgspec.msgpack.decode(value[0], type=RunHead) if value else None
+    except msgspec.DecodeError:  # a component has taken the name of a workflow that was removed
+        run = None
+    if run is None or run.is_waiting or run.ended is not None or not step_id.startswith(run.incarnation):
+        return None
+    incarnation, entry = state.latest.incarnation, await state.get("result", name)
+    await state.load()
+    if entry is None or entry.value is None:
+        return None
+    if state.latest.incarnation != incarnation:  # an erase is removing the contents that were just read
+        return storage.clock.now()
+    data = entry.value
+    if (result := msgspec.msgpack.decode(data, type=Result)).incarnation < incarnation:
+        data = msgspec.msgpack.encode(result.without_contents())
+    due = storage.clock.now() + HOLD_AGAIN_SECONDS
+    changes = Changes(Entry("result", name, data, due))
+    changes.may_use_reserve = True
+    await state.submit(changes, merge=True).wait()
+    return due

@@ -1,0 +1,318 @@
+"""The hidden component of a workflow. Its keys are the ids of the runs, and its methods only store and wake."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import time
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
+
+import msgspec
+
+from quorate.app.hosting.activation import Activation
+from quorate.app.hosting.invocation import Invocation, Refused
+from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.model.component import Component
+from quorate.app.model.context import current
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.index import Index
+from quorate.app.model.listing import Listing
+from quorate.app.model.methods import call, get_mark, read, stream
+from quorate.app.model.retry import Retry
+from quorate.app.model.slots import Declaration
+from quorate.app.state.runs import RUNNING
+from quorate.app.workflows.driver import Driver
+from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal import CHILD, VERSION, Entry, Error, Parent, Record, Status, WorkflowStatus
+from quorate.app.workflows.program import POLICY, Program
+from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.workflow import Workflow
+from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported
+from quorate.limits import SLOTS_MAX
+from quorate.mapping import models
+
+__all__ = ["Page", "Runs", "define_workflow", "find_runs"]
+
+IDLE_SECONDS: Final = 10.0
+"""How long the record of a run that is not loaded stays in memory."""
+FINISH_SECONDS: Final = 2.0
+"""How long a move waits for running steps. The next owner repeats the others."""
+PAGE_ENTRIES: Final = 500
+PAGE_BYTES: Final = 1 << 20
+_INTERNAL: Final = ("on_reminder", "outcome", "child_ended")
+"""Middleware and observers do not see these."""
+
+
+class _SignalName(msgspec.Struct):
+    name: str
+
+
+class Page(msgspec.Struct):
+    """A part of a journal, in the order of the names. ``open`` has the attempts and waits that are under way."""
+
+    record: Record
+    entries: dict[str, Entry]
+    open: dict[str, Entry]
+    has_more: bool
+
+
+@contextlib.contextmanager
+def _refusing() -> Iterator[None]:
+    """Let an error reach the caller as itself."""
+    try:
+        yield
+    except (InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported) as error:
+        raise Refused(error) from None
+
+
+class Runs(Component[str]):
+    """One run, as other processes reach it. Each workflow has a subclass with a ``start`` for its input."""
+
+    schema = VERSION
+    by_status = Index(Record, lambda record: (record.status, record.started))
+
+    engine: Engine
+    __quorate_program__: ClassVar[Program] = None  # type: ignore[assignment]
+    _activation: Activation = None  # type: ignore[assignment]
+    _driver: Driver | None = None
+    _waiters: set[asyncio.Future[None]] | None = None
+
+    async def on_activate(self) -> None:
+        """Read the record."""
+        self._stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
+        await self._stored.load()
+
+    async def on_deactivate(self, reason: str, deadline: float) -> None:
+        """Give running steps a moment to finish."""
+        if (driver := self._driver) is not None:
+            await asyncio.wait([driver.task], timeout=min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0)))
+            await driver.interrupt(0.25)
+
+    async def on_reminder(self, name: str) -> None:
+        """Load a run that has lost its worker or whose time has come, or clean up after its end."""
+        stored, is_timer = self._stored, name.encode() != RUNNING
+        if not stored.exists:
+            return
+        self.__quorate_program__.extensions.resume(stored.record.headers)
+        stored.state.reminding = None  # the record says when a reminder ends
+        if stored.record.ended is not None:
+            await stored.clean_up()
+        elif stored.record.status != "stuck" or stored.record.epoch != self.epoch:
+            if self._driver is None:
+                driver = self._create_driver()
+                try:
+                    await driver.load()  # here, so that the trial of the reminder covers code that ends the worker
+                except BaseException:
+                    driver.unload()
+                    raise
+                self._driver = driver
+                driver.start()
+            self._driver.poke(has_timer_fired=is_timer)
+
+    def _create_driver(self) -> Driver:
+        return Driver(self.engine, self.__quorate_program__, self._activation, self._stored, self._on_driver_end)
+
+    def _on_driver_end(self) -> None:
+        self._driver = None
+        for waiter in self._waiters or ():
+            if not waiter.done() and self._stored.record.ended is not None:
+                waiter.set_result(None)
+
+    async def _wake(self, **fields: Any) -> None:
+        """Change the record, and have the run look at the change. A stuck run stays as it is."""
+        await self._stored.save(is_waiting=False, **fields)
+        if self._driver is None and self._stored.record.status == "running":
+            self._driver = self._create_driver()
+            self._driver.start()
+        if self._driver is not None:
+            self._driver.poke()
+
+    def _record(self, *, is_running: bool = False) -> Record:
+        if not self._stored.exists:
+            text = f"{self._activation} does not exist: it was never started, or its retention has passed"
+            raise Refused(InvalidArgument(text))
+        record = self._stored.record
+        if is_running and record.ended is not None:
+            raise Refused(InvalidArgument(f"{self._activation} has ended as {record.status}, so nothing was changed"))
+        return record
+
+    # For programs
+
+    async def _start(self, input: Any) -> None:
+        program, stored = self.__quorate_program__, self._stored
+        digest = program.extensions.codec.digest(input, models.is_generated)
+        with _refusing():
+            if not stored.exists:
+                data = program.encode(input, program.input_type, "the input")
+                stored.check_size(data, "the input")
+                entry = await stored.start(data, digest, program.extensions.outgoing_headers())
+                self._driver = self._create_driver()
+                self._driver.start(entry)
+            elif stored.record.digest != digest:
+                raise InvalidArgument(f"{self._activation} was started with another input: use a new id for a new run")
+
+    @call(idempotent=True)
+    async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
+        """Store a signal."""
+        program, role = self.__quorate_program__, f"the signal {signal.name}"
+        self._record(is_running=True)
+        with _refusing():
+            if signal.name not in program.signals:
+                known = ", ".join(program.signals) or "none"
+                raise InvalidArgument(f"unknown signal {signal.name!r}: {program.name} has {known}")
+            self._stored.check_size(bytes(value), role)
+            program.decode(value, program.signals[signal.name], role)
+            await self._wake(signals=await self._stored.add_signal(signal.name, bytes(value)))
+
+    @call(idempotent=True)
+    async def cancel(self) -> None:
+        """Store a cancel."""
+        record = self._record()
+        if record.ended is None and not record.cancel:
+            await self._wake(cancel="requested")
+
+    @read
+    async def status(self) -> WorkflowStatus:
+        """Return the status."""
+        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, self._record())
+        return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
+
+    @stream
+    async def outcome(self, seconds: float) -> AsyncIterator[Entry]:
+        """Yield the last entry, or after some seconds an open one whose name says what the run does."""
+        if self._record().ended is None:
+            waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines
+            waiters = self._waiters = self._waiters or set()
+            waiters.add(waiter)
+            deadlines.add(time.monotonic() + seconds, _release, waiter)
+            try:
+                await waiter
+            finally:
+                waiters.discard(waiter)
+                deadlines.remove(waiter)
+        record = self._record()
+        if record.ended is not None:
+            yield await self._stored.outcome()
+        else:
+            is_stuck = record.status == "stuck"
+            yield Entry("end", f"it is stuck at {record.line}: {record.reason}" if is_stuck else "it goes on", 0.0)
+
+    # For other runs
+
+    @call(idempotent=True)
+    async def follow(self, parent: Parent, arguments: bytes) -> None:
+        """Send the outcome to a parent. With ``arguments``, start the run first."""
+        with _refusing():
+            if arguments:
+                await self._start(*self.__quorate__.methods["start"].decode_arguments(arguments))
+            self._record()
+            await self._stored.add_parent(parent)
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:
+        """Keep the outcome of a child, unless this run cannot ask for it any more."""
+        stored = self._stored
+        if stored.exists and stored.record.ended is None and stored.record.incarnation == incarnation:
+            await stored.journal.put(CHILD + step, outcome)
+            await self._wake()
+            if self._driver is not None:
+                self._driver.children[step] = outcome
+
+    # For operators
+
+    @read
+    async def entries(self, after: str | None) -> Page:
+        """Return a page of the journal."""
+        page, size = Page(self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False), 0
+        async for name, entry in self._stored.journal.items(after=after, limit=PAGE_ENTRIES + 1):
+            size += len(entry.value) + len(entry.arguments) + len(entry.error.declared if entry.error else b"")
+            if page.entries and (size > PAGE_BYTES or len(page.entries) == PAGE_ENTRIES):
+                page.has_more = True
+                break
+            page.entries[name] = entry
+        return page
+
+    @call(idempotent=True)
+    async def resume(self) -> None:
+        """Try a stuck run again."""
+        if self._record(is_running=True).status != "stuck":
+            raise Refused(InvalidArgument(f"{self._activation} is not stuck, so nothing was changed"))
+        await self._wake(status="running", reason="", line="")
+
+    @call(idempotent=True)
+    async def terminate(self) -> None:
+        """End the run without any of its code, and without compensations."""
+        self._record(is_running=True)
+        if self._driver is not None:
+            self._driver.conclude()
+        await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
+        self._on_driver_end()
+
+
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+def define_workflow(
+    app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
+    where: tuple[str, ...],
+) -> Definition:  # fmt: skip
+    """Return the component of a workflow. Raises ConfigError."""
+    types = _check_class(cls)
+    if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
+        raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
+    signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
+    seconds = to_seconds(retention, "retention", may_be_infinite=True)
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds)
+
+    async def start(self: Runs, input: Any) -> None:
+        await self._start(input)
+
+    start.__annotations__ = {"input": program.input_type, "return": None}
+    component = type(cls.__name__, (Runs,), {"start": call(idempotent=True)(start), "__quorate_program__": program})
+    definition = Definition(
+        app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
+    )
+    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
+    cls.__quorate__ = definition
+    return definition
+
+
+def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
+    """Return the types of the input and of the result."""
+    if not (isinstance(cls, type) and issubclass(cls, Workflow)):
+        raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
+    if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
+        raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
+    reserved = {*dir(Workflow), *vars(WorkflowHandle)}
+    for name, member in inspect.getmembers(cls, inspect.isfunction):
+        if hasattr(member, POLICY) and name in reserved:
+            raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
+        if get_mark(member) is not None:
+            raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
+    for base in cls.__mro__:
+        for generic in vars(base).get("__orig_bases__", ()):
+            types = get_args(generic)
+            if get_origin(generic) is Workflow and not any(isinstance(type, TypeVar) for type in types):
+                return types
+    raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")
+
+
+def find_runs(cls: type[Workflow[Any, Any]], status: Status | None) -> Listing[WorkflowStatus]:
+    """See :meth:`App.runs`."""
+    definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
+    if definition is None:
+        raise InvalidArgument(f"invalid workflow {cls!r}: expected a class that is decorated with @app.workflow")
+    if status is not None and status not in get_args(Status):
+        raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
+
+    async def statuses() -> AsyncIterator[WorkflowStatus]:
+        async for id, record in definition.cls.by_status.find(*filter(None, [status])):
+            yield WorkflowStatus.of(definition.name, id, record)
+
+    return Listing(statuses())

@@ -1,0 +1,63 @@
+"""What the runs of one worker share. A worker without workflows has no engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, final
+
+from quorate.app.calling.caller import Caller
+from quorate.app.hosting.capacity import THREADS
+from quorate.app.hosting.host import Host
+from quorate.app.model.definition import Definition
+from quorate.app.model.resources import Resources
+from quorate.app.placement.table import Table
+from quorate.app.workflows.program import Program
+from quorate.app.workflows.replay import Step, runtime_for_runs
+
+__all__ = ["Engine", "programs_of"]
+
+LOADING_MAX: Final = 32
+"""How many runs one worker reads and replays at a time."""
+
+
+def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
+    """Return the workflows among the components of an app."""
+    programs = (getattr(definition.cls, "__quorate_program__", None) for definition in definitions.values())
+    return [program for program in programs if program is not None]
+
+
+@final
+class Engine:
+    """The parts of a worker that runs need. Raises ConfigError if a resource is missing."""
+
+    def __init__(
+        self, host: Host, caller: Caller, table: Table, programs: Sequence[Program], resources: Resources
+    ) -> None:
+        self.host: Final = host
+        self.caller: Final = caller
+        self.table: Final = table
+        self.facilities: Final = host.facilities
+        self.clock: Final = host.facilities.runtime.clock
+        self.runtime: Final = runtime_for_runs(host.facilities.runtime)
+        self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
+        self.loading: Final = asyncio.Semaphore(LOADING_MAX)
+        self.busy: Final[dict[object, None]] = {}
+        """The runs that have work to do now. A test waits for them."""
+        self.replays_always = False
+        """Whether each run is unloaded after each outcome. A test may set it."""
+        self._limits: dict[Program | Callable[..., Any], asyncio.Semaphore] = {}
+        for program in programs:
+            program.check_types()
+
+    def limits(self, program: Program, step: Step) -> list[asyncio.Semaphore]:
+        """Return what an attempt has to acquire: the ``concurrency=`` of its step, and a thread of its workflow."""
+        limits = []
+        if step.policy.concurrency is not None:
+            limits.append(self._limit(step.policy.function, step.policy.concurrency))
+        if step.method.uses_thread:
+            limits.append(self._limit(program, THREADS))
+        return limits
+
+    def _limit(self, owner: Program | Callable[..., Any], size: int) -> asyncio.Semaphore:
+        return self._limits.get(owner) or self._limits.setdefault(owner, asyncio.Semaphore(size))

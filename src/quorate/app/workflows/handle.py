@@ -1,0 +1,169 @@
+"""How other code reaches a run: the handle that ``at()`` returns, and the signals that it sends."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import sys
+import time
+from collections.abc import Coroutine
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar, final, overload
+
+from quorate.app.calling.reference import Reference
+from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.codec import Codec
+from quorate.app.model.context import current
+from quorate.app.model.methods import Method, read
+from quorate.app.workflows.journal import Entry, WorkflowStatus
+from quorate.app.workflows.program import Program, StepContext, stack_of
+from quorate.app.workflows.replay import Replay, RunContext
+from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
+
+__all__ = ["Signal", "WorkflowHandle", "current_replay"]
+
+T = TypeVar("T")
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+POLL_SECONDS: Final = 30.0
+"""How long one request waits for the end of a run."""
+ANSWER_SECONDS: Final = 1.0
+PAUSE_SECONDS: Final = 0.05
+
+
+def current_replay(action: str) -> Replay:
+    """Return the run whose code is running. Raises ConfigError elsewhere, and in a step also makes the run stuck."""
+    context = current.get()
+    if isinstance(context, RunContext):
+        return context.replay
+    if isinstance(context, StepContext):
+        reason = f"{action} is used inside the step {context.name}(): use it in run(), or call a plain method instead"
+        context.mistake = reason, context.program.line_in(stack_of(sys._getframe()))
+        raise ConfigError(reason)
+    raise ConfigError(f"{action} works only inside run() of a workflow: start a run with `await Workflow.at(id).start()`")
+
+
+@final
+@dataclass(init=False, eq=False)
+class Signal(Generic[T]):
+    """A value that a run can wait for: ``paid = q.Signal(Payment)`` in the class of a workflow."""
+
+    name: str
+
+    @overload
+    def __init__(self: Signal[None], type: None = None) -> None: ...
+    @overload
+    def __init__(self, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: Signal[Any], type: Any) -> None: ...
+    def __init__(self, type: Any = None) -> None:
+        self.name = ""
+        self.type = type
+
+    def __set_name__(self, owner: object, name: str) -> None:
+        self.name = self.name or name
+
+    def wait(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, T]:
+        """Return the oldest unread signal, or wait for one. Raises WaitTimeout if none arrives in time."""
+        seconds = None if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
+        return current_replay(f"{self.name}.wait()").signal(self.name, self.type, seconds)
+
+
+@functools.cache
+def _outcome_method(workflow: str) -> Method:
+    """Return the stream ``outcome`` as a read. Its only value is the answer, and it is repeated as a read is."""
+
+    async def outcome(seconds: float) -> Entry:
+        raise NotImplementedError
+
+    return Method(workflow, "outcome", read(outcome), Codec())
+
+
+@final
+class WorkflowHandle(Reference, Generic[In, Out]):
+    """One run of a workflow, which need not exist yet. Inside another run, each method is a step."""
+
+    __slots__ = ()
+
+    @property
+    def id(self) -> str:
+        """The id of the run."""
+        return self.key.decode()
+
+    @property
+    def _program(self) -> Program:
+        program: Program = self.definition.cls.__quorate_program__  # type: ignore[attr-defined]
+        return program
+
+    def _call(self, name: str, *arguments: Any, idempotency_key: str | None = None) -> Any:
+        reference = self if idempotency_key is None else self._with(self.timeout, idempotency_key)
+        return self.caller.call(reference, self.definition.methods[name], arguments, {})
+
+    def _with(self, timeout: float, idempotency_key: str | None) -> Reference:
+        return WorkflowHandle(self.definition, self.caller, self.key, self.slot, timeout, idempotency_key)
+
+    def start(self, input: In) -> Coroutine[Any, Any, None]:
+        """Start the run, and return when it is stored. Repeating this does nothing.
+
+        Raises InvalidArgument if the run was started with another input.
+        """
+        return self._call("start", input)  # type: ignore[no-any-return]
+
+    def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
+        """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends none.
+
+        Raises InvalidArgument if the run does not exist or has ended, and Overloaded if it has 1,000 unread signals.
+        """
+        program = self._program
+        if not isinstance(signal, Signal) or signal.name not in program.signals:
+            known = ", ".join(f"{program.cls.__name__}.{name}" for name in program.signals) or "none"
+            raise InvalidArgument(f"invalid signal {signal!r} for {self!r}: expected one of its class, which has {known}")
+        if idempotency_key is not None and not (isinstance(idempotency_key, str) and idempotency_key):
+            raise InvalidArgument(f"invalid idempotency_key={idempotency_key!r}: expected text that is not empty")
+        program.encode(value, program.signals[signal.name], f"the signal {signal.name}")
+        return self._call("signal", signal, value, idempotency_key=idempotency_key)  # type: ignore[no-any-return]
+
+    def cancel(self) -> Coroutine[Any, Any, None]:
+        """Have Canceled raised in the run, once. Does nothing if it has ended, and raises if it does not exist."""
+        return self._call("cancel")  # type: ignore[no-any-return]
+
+    def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
+        """Return the state of the run. Raises InvalidArgument if it does not exist."""
+        return self._call("status")  # type: ignore[no-any-return]
+
+    def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
+        """Wait for the end of the run, and return its result or raise its error.
+
+        Raises RequestTimeout if the run goes on after ``timeout``, and InvalidArgument if it does not exist.
+        """
+        seconds = None if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
+        context = current.get()
+        if isinstance(context, RunContext):
+            return context.replay.result(self, seconds, self._decode_result)  # type: ignore[no-any-return]
+        return self._wait_for_result(math.inf if seconds is None else seconds)
+
+    def _decode_result(self, data: bytes) -> Any:
+        return self._program.decode(data, self._program.result_type, "the result")
+
+    async def _wait_for_result(self, seconds: float) -> Any:
+        method, context = _outcome_method(self.definition.name), current.get()
+        deadline = time.monotonic() + seconds
+        if context is not None and context.deadline is not None:
+            deadline = min(deadline, context.deadline)
+        while True:
+            wait = min(max(deadline - time.monotonic(), 0.0), POLL_SECONDS)
+            try:
+                entry: Entry = await self.caller.call(self._with(wait + ANSWER_SECONDS, None), method, (wait,), {})
+            except (Moved, Overloaded, RequestTimeout, Unreachable):
+                if time.monotonic() >= deadline:
+                    raise
+                await asyncio.sleep(PAUSE_SECONDS)
+                continue
+            if entry.error is not None:
+                raise entry.error.restore(self._program.extensions.exceptions)
+            if entry.ended is not None:
+                return self._decode_result(entry.value)
+            if time.monotonic() >= deadline:
+                raise RequestTimeout(f"{self!r} has not ended within the timeout: {entry.name}")

@@ -1,0 +1,189 @@
+"""The stored form of a run: a record, which is the value of its key, and entries in three maps. Pure.
+
+docs/reference/workflows.md describes the format. Times are in seconds since 1970.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from quorate.app.model.exceptions import Exceptions
+from quorate.app.state.runs import RunHead
+from quorate.errors import CallFailed, Canceled, StepFailed, WaitTimeout
+
+__all__ = [
+    "CHILD", "END", "INPUT", "STEPS_MAX", "VERSION", "Entry", "Error", "Failure", "Journal", "Kind", "Parent", "Record",
+    "Status", "WorkflowStatus", "shorten", "to_datetime",
+]  # fmt: skip
+
+VERSION: Final = 1
+STEPS_MAX: Final = 10_000
+TEXT_MAX: Final = 2000
+
+INPUT: Final = "input"
+END: Final = "end"
+CHILD: Final = "child/"
+"""Names in the journal besides those of steps. The last one is the prefix for outcomes that children have sent."""
+
+Status: TypeAlias = Literal["running", "stuck", "completed", "failed", "canceled"]
+Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
+
+
+def shorten(text: str) -> str:
+    """Return the beginning of an error's text, in a form that UTF-8 can encode."""
+    text = text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
+    return text.encode(errors="backslashreplace").decode()
+
+
+def to_datetime(seconds: float) -> datetime:
+    """Return a stored time in UTC."""
+    return datetime.fromtimestamp(seconds, timezone.utc)
+
+
+class Error(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An error that is raised in ``run`` or by ``result()``. ``type`` and ``text`` are those of the first exception."""
+
+    kind: Literal["declared", "StepFailed", "WaitTimeout", "Canceled"]
+    message: str
+    type: str = ""
+    text: str = ""
+    declared: bytes = b""
+
+    @classmethod
+    def of(cls, error: BaseException, exceptions: Exceptions) -> Error | None:
+        """Return the stored form of an exception that may end a run, or None for a bug."""
+        if isinstance(members := getattr(error, "exceptions", None), tuple) and "ExceptionGroup" in type(error).__name__:
+            errors = [cls.of(member, exceptions) for member in members]
+            return None if None in errors else errors[0]
+        if isinstance(error, StepFailed):
+            return cls("StepFailed", shorten(str(error)), error.type, shorten(error.text))
+        if isinstance(error, (WaitTimeout, Canceled)):
+            return cls("Canceled" if isinstance(error, Canceled) else "WaitTimeout", shorten(str(error)))
+        if declared := exceptions.encode(error):
+            name, text = type(error).__name__, shorten(exceptions.text_of(error))
+            return cls("declared", f"{name}: {text}", name, text, declared)
+        return None
+
+    def restore(self, exceptions: Exceptions) -> Exception:
+        """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
+        if self.kind == "StepFailed":
+            return StepFailed(self.message, type=self.type, text=self.text)
+        if self.kind != "declared":
+            return Canceled(self.message) if self.kind == "Canceled" else WaitTimeout(self.message)
+        failure = CallFailed(self.message, type=self.type, text=self.text)
+        failure._declared = self.declared
+        return exceptions.restore(failure) or failure
+
+
+class Failure(msgspec.Struct, frozen=True, array_like=True):
+    """An attempt that has failed or was prevented."""
+
+    started: float
+    ended: float
+    text: str
+
+
+class Entry(msgspec.Struct, omit_defaults=True, gc=False):
+    """A step. It has an outcome, which is ``value`` or ``error``, if it has a ``position``."""
+
+    kind: Kind
+    name: str
+    started: float
+    """Of its last attempt, or of the wait."""
+    line: str = ""
+    digest: bytes = b""
+    arguments: bytes = b""
+    """Only for operators, and empty if they are long."""
+    is_compensation: bool = False
+    position: int = 0
+    ended: float | None = None
+    value: bytes = b""
+    error: Error | None = None
+    attempts: int = 0
+    """Those that count, which prevented ones do not."""
+    prevented: int = 0
+    failures: tuple[Failure, ...] = ()
+    """The latest ones."""
+    until: float | None = None
+    """The time of the next attempt, or the end of the wait."""
+    epoch: int = 0
+    is_alone: bool = False
+    """The mark of a trial; see ``hosting/trials.py``."""
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True):
+    """A run that is sent the outcome of another one. ``step`` is the name of the entry of the step that asked."""
+
+    workflow: str
+    key: bytes
+    incarnation: str
+    step: str
+
+
+class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
+    """The state of a run. Its size does not depend on the number of steps, and a step alone does not write it."""
+
+    version: int
+    status: Status
+    started: float
+    digest: bytes
+    """Of the first input."""
+    epoch: int
+    """Of the owner that last ran it."""
+    headers: dict[str, str] | None = None
+    steps: int = 0
+    passed: int = -1
+    """The number of outcomes that the run had certainly acted on when it last waited."""
+    patches: tuple[str, ...] = ()
+    known_patches: tuple[str, ...] = ()
+    """The names for which ``patched()`` was true, and those in the code that began this incarnation."""
+    cancel: Literal["", "requested", "raised"] = ""
+    signals: dict[str, tuple[int, int]] = {}
+    """For each name with unread signals, the number of the first and of the one after the last."""
+    parents: int = 0
+    timer: float | None = None
+    waits: tuple[Entry, ...] = ()
+    """For operators: the first things that a waiting run waits for."""
+    reason: str = ""
+    line: str = ""
+
+
+class Journal(msgspec.Struct, frozen=True):
+    """A run as it is exported for a replay against other code."""
+
+    workflow: str
+    id: str
+    record: Record
+    entries: dict[str, Entry]
+
+
+class WorkflowStatus(msgspec.Struct, frozen=True):
+    """The state of one run. ``status`` is "running", "stuck", "completed", "failed" or "canceled".
+
+    ``reason`` says why the run is stuck or has failed, and ``line`` where. ``waits`` names what a waiting run waits
+    for. In a listing, ``steps`` is the number of steps when the run last waited.
+    """
+
+    workflow: str
+    id: str
+    status: Status
+    started: datetime
+    ended: datetime | None = None
+    steps: int = 0
+    is_canceling: bool = False
+    waits: tuple[str, ...] = ()
+    reason: str = ""
+    line: str = ""
+
+    @classmethod
+    def of(cls, workflow: str, id: str, record: Record) -> WorkflowStatus:
+        """Return the status that a record shows."""
+        ended = None if record.ended is None else to_datetime(record.ended)
+        waits = tuple(entry.name for entry in record.waits)
+        return cls(
+            workflow, id, record.status, to_datetime(record.started), ended, record.steps,
+            bool(record.cancel) and ended is None, waits, record.reason, record.line,
+        )  # fmt: skip

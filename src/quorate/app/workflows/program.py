@@ -1,0 +1,176 @@
+"""The class of a workflow as the engine sees it: its types, steps and signals. Pure."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import itertools
+import os
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
+from typing import Any, Final, NamedTuple, final
+
+import msgspec
+
+from quorate.app.model.annotations import name_of
+from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.model.context import Context
+from quorate.app.model.extensions import Extensions
+from quorate.app.model.fidelity import is_equal
+from quorate.app.model.methods import Method
+from quorate.app.model.retry import Retry
+from quorate.errors import InvalidArgument
+from quorate.mapping import models
+
+__all__ = ["POLICY", "Policy", "Program", "StepContext", "stack_of"]
+
+POLICY: Final = "__quorate_step__"
+_FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
+
+
+class Policy(NamedTuple):
+    """What ``@step`` says about a method. ``function`` is the method itself, marked as a call."""
+
+    function: Callable[..., Any]
+    retry: Retry
+    timeout: float
+    concurrency: int | None
+
+
+class StepContext(Context):
+    """The context of one attempt at a ``@step``. ``mistake`` is a reason for the run to be stuck, with its line."""
+
+    __slots__ = ("mistake", "program", "step_id")
+
+    def __init__(self, name: str, program: Program, step_id: str) -> None:
+        super().__init__(name)
+        self.program = program
+        self.step_id = step_id
+        self.mistake: tuple[str, str] | None = None
+
+
+def stack_of(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
+    """Yield a frame and its callers, each with its line."""
+    while frame is not None:
+        yield frame, frame.f_lineno
+        frame = frame.f_back
+
+
+@final
+class Program:
+    """One declared workflow."""
+
+    def __init__(
+        self, name: str, cls: type[Any], extensions: Extensions, types: tuple[Any, ...], signals: dict[str, Any],
+        retention: float,
+    ) -> None:  # fmt: skip
+        self.name: Final = name
+        self.cls: Final = cls
+        self.extensions: Final = extensions
+        self.input_type, self.result_type = types
+        self.signals: Final = signals
+        """The type of each signal."""
+        self.retention: Final = retention
+        members = dict(inspect.getmembers(cls, inspect.isfunction))
+        self._policies: dict[Policy, str] = {
+            getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
+        }
+        self._members = members
+        self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
+        self._methods: dict[Callable[..., Any], Method] = {}
+        self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
+        self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches(member.__code__)}))
+
+    def method(self, policy: Policy) -> Method:
+        """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
+        method = self._methods.get(policy.function)
+        if method is None:
+            name = self._policies.get(policy, policy.function.__qualname__)  # the latter is reached through super()
+            method = self._methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
+        return method
+
+    def check_types(self) -> None:
+        """Raise ConfigError, or warn, if the values of a step cannot be encoded."""
+        for policy in self._policies:
+            self.method(policy).check_types()
+
+    def functions(self) -> Iterator[tuple[str, Callable[..., Any]]]:
+        """Yield the user's functions, with their names for the log."""
+        for name, member in self._members.items():
+            if not inspect.unwrap(member).__module__.startswith(_FRAMEWORK):
+                yield f"{self.name}.{name}()", member
+
+    # Values
+
+    def encode(self, value: Any, type: Any, role: str) -> bytes:
+        """Encode an input, a result or a signal. Raises InvalidArgument unless it can be read back as its type."""
+        try:
+            data, misfit = self.extensions.checks.encode_state(value, type)
+        except ENCODING_ERRORS as error:
+            raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
+        if misfit:
+            raise self._misfit(type, role, misfit)
+        return data
+
+    def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
+        """Decode an input, a result or a signal. Raises InvalidArgument."""
+        try:
+            return self.extensions.codec.decode(data, type)
+        except msgspec.DecodeError as error:
+            raise self._misfit(type, role, error) from None
+
+    def _misfit(self, type: Any, role: str, problem: object) -> InvalidArgument:
+        return InvalidArgument(
+            f"{role} of {self.name} does not fit {name_of(type)}: {problem}; correct the value or the annotation"
+        )
+
+    def digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
+        parameters = _parameters(method)
+        values = [*arguments, *(named.get(one.name, one.default) for one in parameters[len(arguments) :])]
+        given = [
+            (position, value)
+            for position, (value, parameter) in enumerate(zip(values, parameters, strict=True))
+            if parameter.default is parameter.empty or not is_equal(value, parameter.default)
+        ]
+        return self.extensions.codec.digest(given, models.is_generated) if given else b""
+
+    # Lines
+
+    def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
+        """Return the innermost line of the workflow's own modules, or else of any code that is not Quorate's."""
+        line = ""
+        for frame, number in stack:
+            module = frame.f_globals.get("__name__", "")
+            if module in self._modules:
+                return f"{_file_name(frame.f_code.co_filename)}:{number}"
+            if module == "quorate.app.workflows.loop" and frame.f_code.co_name == "drain":  # the rest is the worker
+                break
+            if not (line or module.startswith(_FRAMEWORK)):
+                line = f"{_file_name(frame.f_code.co_filename)}:{number}"
+        return line
+
+    @property
+    def first_line(self) -> str:
+        """The line at which ``run`` begins."""
+        code = inspect.unwrap(self.cls.run).__code__
+        return f"{_file_name(code.co_filename)}:{code.co_firstlineno}"
+
+
+_file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
+
+
+@functools.lru_cache(maxsize=4096)
+def _parameters(method: Method) -> list[inspect.Parameter]:
+    return list(inspect.signature(method.function).parameters.values())[1:]
+
+
+def _patches(code: Any) -> Iterator[str]:
+    """Yield the literal names that a function passes to ``patched()``, also in its inner functions."""
+    if "patched" in code.co_names:
+        for first, second in itertools.pairwise(dis.get_instructions(code)):
+            if first.argval == "patched" and second.opname == "LOAD_CONST" and isinstance(second.argval, str):
+                yield second.argval
+    for constant in filter(inspect.iscode, code.co_consts):
+        yield from _patches(constant)

@@ -1,0 +1,186 @@
+"""One run in the state of its key. The caller makes the writes of each method a part of one transaction."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.model.clock import Clock
+from quorate.app.state.key import TooLarge
+from quorate.app.state.messages import StoredMessage
+from quorate.app.state.runs import RUNNING
+from quorate.app.state.view import StateView
+from quorate.app.workflows.journal import END, INPUT, VERSION, Entry, Error, Parent, Record
+from quorate.app.workflows.program import Program
+from quorate.errors import Overloaded
+from quorate.limits import VALUE_BYTES_MAX
+
+__all__ = ["TIMER", "StoredRun"]
+
+TIMER: Final = b"quorate: timer"
+"""The reminder for the next sleep, timeout or retry, and after the end for the erase."""
+UNREAD_MAX: Final = 1000
+PARENTS_MAX: Final = 10_000
+OVERHEAD_BYTES: Final = 64 << 10
+
+
+@final
+class StoredRun:
+    """The record of a run, its ``journal``, its unread signals, and the parents that wait for its outcome."""
+
+    record: Record
+    """Only if the run exists."""
+
+    def __init__(self, state: StateView, program: Program, clock: Clock) -> None:
+        self.state: Final = state
+        self.journal: Final = state.map("journal", Entry)
+        self.exists = False
+        self.value_max: Final = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX) // 2 - OVERHEAD_BYTES
+        """The size of the largest input, result or signal. A commit may hold two of them."""
+        self._program = program
+        self._clock = clock
+        self._outcome: Entry | None = None
+
+    async def load(self) -> None:
+        """Read the record."""
+        record: Record | None = await self.state.get(Record, default=None)  # type: ignore[arg-type]
+        if record is not None:
+            self.record, self.exists = record, True
+
+    def check_size(self, data: bytes, role: str) -> None:
+        """Raise LimitExceeded for a value that is too large."""
+        if len(data) > self.value_max:
+            raise TooLarge(
+                f"{role} of {self.state.key.shown} has {len(data):,} bytes, and at most {self.value_max:,} fit: store "
+                "the data elsewhere, and pass a reference to it"
+            )
+
+    async def save(self, **fields: Any) -> None:
+        """Change the record. The reminders follow it."""
+        old, new = self.record, msgspec.structs.replace(self.record, **fields)
+        await self.state.put(new)
+        if _needs_owner(new) != _needs_owner(old):
+            await self.state.set_reminder(RUNNING, self._clock.now() if _needs_owner(new) else None)
+        if "timer" in fields and (new.timer is not None or old.timer is not None):
+            await self.state.set_reminder(TIMER, new.timer)
+        self.record = new
+
+    # Beginning and end
+
+    async def start(self, input: bytes, digest: bytes, headers: dict[str, str] | None) -> Entry:
+        """Store a new run, and return the entry of its input."""
+        now, patches = self._clock.now(), self._program.patches
+        await self.state.prepare("a workflow", format=3)
+        record = Record(
+            os.urandom(12).hex(), version=VERSION, status="running", started=now, digest=digest,
+            epoch=self.state.key.slot.epoch, headers=headers, known_patches=patches,
+        )  # fmt: skip
+        await self.state.put(record)
+        await self.state.set_reminder(RUNNING, now)
+        entry = await self._put_input(input)
+        self.record, self.exists = record, True
+        return entry
+
+    async def restart(self, input: bytes) -> Entry:
+        """Begin a new incarnation, and return the entry of its input."""
+        await self.journal.clear()
+        await self.save(
+            incarnation=os.urandom(12).hex(), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
+            known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",
+            timer=None, waits=(), reason="", line="",
+        )  # fmt: skip
+        return await self._put_input(input)
+
+    async def _put_input(self, input: bytes) -> Entry:
+        entry = Entry("input", INPUT, self._clock.now(), value=input)
+        await self.journal.put(INPUT, entry)
+        return entry
+
+    async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
+        """Store the outcome, and send it to a parent. If there are more, the timer is due at once."""
+        now = self._clock.now()
+        self._outcome = Entry("end", END, now, ended=now, value=value, error=error)
+        await self.journal.put(END, self._outcome)
+        parents = self.record.parents - (await self._notify(1) if self.record.parents else 0)
+        is_canceled = error is not None and error.kind == "Canceled" and fields.get("cancel", self.record.cancel)
+        await self.save(
+            status="completed" if error is None else "canceled" if is_canceled else "failed", ended=now, waits=(),
+            is_waiting=False, parents=parents, timer=now if parents else now + self._program.retention, line="",
+            reason="" if error is None else error.message[:500], **fields,
+        )  # fmt: skip
+
+    async def outcome(self) -> Entry:
+        """Return the last entry of a run that has ended."""
+        outcome = self._outcome or await self.journal.get(END)
+        assert outcome is not None, "it is stored together with the end"
+        return outcome
+
+    async def clean_up(self) -> None:
+        """Send the outcome to further parents, or erase the run. A parent may be sent it twice, which does no harm."""
+        assert self.record.ended is not None, "the run has ended"
+        now, erase_at = self._clock.now(), self.record.ended + self._program.retention
+        if self.record.parents:
+            await self.save(**{"timer": now} if await self._notify(100) else {"parents": 0, "timer": erase_at})
+        elif now < erase_at:  # the retention has been raised
+            await self.save(timer=erase_at)
+        else:
+            await self.state.erase()
+
+    # Parents
+
+    async def add_parent(self, parent: Parent) -> None:
+        """Send the outcome to a parent, now or at the end."""
+        if self.record.ended is not None:
+            await self._send(parent)
+        elif self.record.parents >= PARENTS_MAX:
+            raise Overloaded(f"{PARENTS_MAX:,} runs wait for {self.state.key.shown} already: try again after its end")
+        else:
+            await self.state.map("parents", Parent).put(f"{self.record.parents:05}", parent)
+            await self.save(parents=self.record.parents + 1)
+
+    async def _notify(self, limit: int) -> int:
+        parents = self.state.map("parents", Parent)
+        rows = [row async for row in parents.items(limit=limit)]
+        for name, parent in rows:
+            await self._send(parent)
+            await parents.delete(name)
+        return len(rows)
+
+    async def _send(self, parent: Parent) -> None:
+        arguments = msgspec.msgpack.encode((parent.incarnation, parent.step, await self.outcome()))
+        id, now = os.urandom(12).hex(), self._clock.now()
+        await self.state.send(
+            StoredMessage(id, parent.workflow, parent.key, "", "child_ended", arguments, now, self.record.headers)
+        )
+
+    # Signals
+
+    async def add_signal(self, name: str, value: bytes) -> dict[str, tuple[int, int]]:
+        """Store a signal, and return the new ``signals`` of the record. Raises Overloaded."""
+        signals = self.record.signals
+        if sum(end - first for first, end in signals.values()) >= UNREAD_MAX:
+            raise Overloaded(
+                f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals: try again when it has waited for some"
+            )
+        first, end = signals.get(name, (0, 0))
+        await self.state.map("signals", Entry).put(f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value))
+        return {**signals, name: (first, end + 1)}
+
+    async def next_signal(self, name: str) -> Entry | None:
+        """Return the oldest unread signal of a name."""
+        if name not in self.record.signals:
+            return None
+        return await self.state.map("signals", Entry).get(f"{name}/{self.record.signals[name][0]}")
+
+    async def remove_signal(self, name: str) -> dict[str, tuple[int, int]]:
+        """Delete the oldest unread signal of a name, and return the new ``signals`` of the record."""
+        signals = dict(self.record.signals)
+        first, end = signals.pop(name)
+        await self.state.map("signals", Entry).delete(f"{name}/{first}")
+        return signals if first + 1 == end else {**signals, name: (first + 1, end)}
+
+
+def _needs_owner(record: Record) -> bool:
+    return not record.is_waiting and record.ended is None

@@ -1,0 +1,151 @@
+"""What users write: the base class of workflows, and ``@step``."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, ParamSpec, TypeVar, overload
+
+from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.model.context import current
+from quorate.app.model.methods import Decorator, call
+from quorate.app.model.retry import Retry
+from quorate.app.workflows.handle import WorkflowHandle, current_replay
+from quorate.app.workflows.program import POLICY, Policy, StepContext
+from quorate.app.workflows.replay import RunContext
+from quorate.errors import ConfigError, InvalidArgument
+
+__all__ = ["ID_BYTES_MAX", "Workflow", "step", "step_id"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+STEP_SECONDS: Final = 600.0
+ID_BYTES_MAX: Final = 256
+"""The id of a run is a part of the names under which the results of its calls are stored."""
+
+
+class Workflow(Generic[In, Out]):
+    """Base class of workflows, with the types of their input and result. ``id`` identifies the run.
+
+    >>> import asyncio
+    >>> import quorate.app as q
+    >>> from quorate.testing import run_app
+    >>> app = q.App("greetings")
+    >>> @app.workflow
+    ... class Greet(q.Workflow[str, str]):
+    ...     async def run(self, name: str) -> str:
+    ...         return await self.compose(name)
+    ...
+    ...     @q.step
+    ...     async def compose(self, name: str) -> str:
+    ...         return f"Hello, {name}"
+    >>> async def main() -> str:
+    ...     async with run_app(app):
+    ...         await Greet.at("first").start("Anna")
+    ...         return await Greet.at("first").result(timeout=30)
+    >>> asyncio.run(main())
+    'Hello, Anna'
+    """
+
+    id: str
+
+    __quorate__: ClassVar[Any] = None  # the Definition of its component
+
+    async def run(self, input: In, /) -> Out:
+        """The workflow. It is replayed, so everything that has an effect or may differ belongs in a step."""
+        raise NotImplementedError
+
+    def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
+        """Wait until ``duration`` after ``q.now()``. The run uses no memory meanwhile."""
+        return current_replay("self.sleep()").sleep(to_seconds(duration, "duration", may_be_infinite=True))
+
+    def on_failure(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
+        """Add a step or an idempotent call that runs if the run fails. The last one added runs first.
+
+        Add it before the action that it undoes. It also runs if that action failed or never started.
+        """
+        current_replay("self.on_failure()").on_failure(method, arguments, named)
+
+    def patched(self, name: str) -> bool:
+        """Return False for runs that had passed this place before it existed, and True for all others."""
+        return current_replay("self.patched()").patched(name)
+
+    def restart(self, input: In) -> NoReturn:
+        """Begin again with an empty journal. Unread signals and a pending cancel stay, and compensations do not."""
+        current_replay("self.restart()").restart(input)
+
+    if not TYPE_CHECKING:
+
+        @property
+        def state(self) -> NoReturn:
+            """Refuse ``self.state``."""
+            reason = "a workflow has no self.state: keep values in variables of run(), or call a component"
+            if isinstance(context := current.get(), RunContext):
+                context.replay.stop(reason)
+            raise ConfigError(reason)
+
+    @classmethod
+    def at(
+        cls, id: str, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None
+    ) -> WorkflowHandle[In, Out]:
+        """Return the handle of the run with this id. The options are those of :meth:`Component.at`."""
+        definition = cls.__dict__.get("__quorate__")
+        if definition is None:
+            raise ConfigError(f"{cls.__name__} does not belong to an app: decorate it with @app.workflow")
+        base = definition.reference(id, timeout, "", "", idempotency_key)
+        if not 0 < len(base.key) <= ID_BYTES_MAX:
+            raise InvalidArgument(f"invalid id of {len(base.key)} bytes for {cls.__name__}: use 1 to {ID_BYTES_MAX}")
+        return WorkflowHandle(definition, base.caller, base.key, base.slot, base.timeout, idempotency_key)
+
+
+@overload
+def step(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+@overload
+def step(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+@overload
+def step(*, retry: Retry = ..., timeout: Duration = STEP_SECONDS, concurrency: int | None = None) -> Decorator: ...
+def step(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    retry: Retry = Retry(),  # noqa: B008
+    timeout: Duration = STEP_SECONDS,
+    concurrency: int | None = None,
+) -> Any:
+    """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
+
+    * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
+    * ``timeout``: the time limit of one attempt.
+    * ``concurrency``: how many attempts at this step one worker runs at a time.
+    """
+    if not isinstance(retry, Retry):
+        raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
+    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+        raise ConfigError(f"invalid concurrency={concurrency!r}: expected a whole number of at least 1, or None")
+    seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
+            raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
+        policy, action = Policy(call(function), retry, seconds, concurrency), f"the step {function.__name__}()"
+
+        @functools.wraps(function, updated=())
+        def begin(self: object, *arguments: Any, **named: Any) -> Any:
+            return current_replay(action).step(policy, arguments, named)
+
+        setattr(begin, POLICY, policy)
+        return begin
+
+    return decorate if function is None else decorate(function)
+
+
+def step_id() -> str:
+    """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key."""
+    context = current.get()
+    if not isinstance(context, StepContext):
+        raise ConfigError("q.step_id() works only inside a method that is marked with @q.step")
+    return context.step_id
