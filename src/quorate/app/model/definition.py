@@ -15,9 +15,10 @@ from quorate.app.model.codec import custom_classes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.index import indexes_of
 from quorate.app.model.methods import Method, get_mark
 from quorate.app.model.slots import Declaration, Offer, Slot, slot_of
-from quorate.errors import ConfigError, InvalidArgument
+from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
@@ -82,6 +83,12 @@ class Definition:
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
         if declaration.kind == "sharded" and self.key_type is type(None):
             raise ConfigError(f"{self.name} is sharded by its key: derive it from Component[str] or another key type")
+        self.indexes: Final = indexes_of(cls)
+        if self.indexes and (declaration.kind != "sharded" or state != "store"):
+            raise ConfigError(
+                f"{self.name} cannot have the index {next(iter(self.indexes))}: only sharded components with "
+                "state='store' have keys to find"
+            )
         self.is_always_active: Final = declaration.kind != "sharded"
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None
@@ -123,7 +130,8 @@ class Definition:
 
     def offer(self) -> Offer:
         """Return what a worker announces about this component."""
-        return Offer(tuple(self.methods), self.where)
+        indexes = {name: index.version for name, index in self.indexes.items()}
+        return Offer(tuple(self.methods), self.where, indexes=indexes)
 
     def encode_key(self, key: Any) -> bytes:
         """Return the bytes of a key. Raises InvalidArgument if the key does not have the declared type."""
@@ -157,6 +165,24 @@ class Definition:
         if self.key_type is type(None):
             return None
         return data if self.key_type is bytes else msgspec.json.decode(data, type=self.key_type)
+
+    def decode_state(self, schema: int, data: msgspec.Raw, type: Any) -> Any:
+        """Return a stored value as a type. Raises ``msgspec.DecodeError``, and whatever ``upgrade()`` raises."""
+        cls, codec = self.cls, self.extensions.codec
+        if schema == cls.schema:
+            return codec.decode(data, type)
+        if schema > cls.schema:
+            raise Unsupported(
+                f"a value of {self.name} has schema {schema}, and this process knows {cls.schema}: run the later "
+                "version of the program"
+            )
+        return codec.convert(cls.upgrade(schema, codec.decode(data)), type)
+
+    def runtime(self) -> Runtime:
+        """Return the app as the current code sees it. Raises ConfigError if it does not run in this process."""
+        context = current.get()
+        is_inside = context is not None and context.runtime.extensions is self.app.extensions
+        return context.runtime if is_inside and context is not None else self.app.runtime()
 
     def slot_of(self, key: bytes) -> int:
         """Return the slot of a key."""

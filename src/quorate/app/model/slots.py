@@ -34,6 +34,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """Labels that a worker needs to own a slot of the component."""
     jobs: dict[str, Timing] = {}
     """For the component ``jobs``: the jobs that the worker knows. Workers of Quorate 0.1 announce none."""
+    indexes: dict[str, int] = {}
+    """The version of each index that the worker declares."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -6,6 +6,8 @@
     reminders/<component>/<slot>/<name>/<key>       the due time, as a JSON number
     timed/<component>/<slot>/<kind>/<key>/<name>    the due time in 8 bytes, then the value
     entries/<component>/<kind>/<key>/<name>         the value
+    indexes/<component>/<name><key>                 the length of the name, in decimal digits
+    seals/<component>/<index>                       the seal of an index
 
 All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
 """
@@ -30,8 +32,9 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.model.context import current
 from quorate.app.model.slots import Slot, SlotId, claim_key
-from quorate.app.state.reserve import warn_full
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
+from quorate.app.state.backward import read_backward
+from quorate.app.state.reserve import commit_with_reserve, warn_full
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.errors import (
@@ -112,6 +115,12 @@ class ClusterStore:
         rows = await self._range(prefix + start, prefix + end, limit)
         return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
 
+    async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        prefix = _entry_row(address, kind, b"")
+        rows = await self._range_back(prefix + start, prefix + end, limit)
+        return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
+
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """See :class:`StateStore`."""
         prefix = _head_row(Address(component, 0, b""))
@@ -169,6 +178,11 @@ class ClusterStore:
     async def _range(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
         return await self._client.range(start, end, limit=limit, timeout=self._timeout())
 
+    async def _range_back(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
+        if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
+            return (await self._range(start, end, 0))[::-1][:limit]
+        return await read_backward(self._range, start, end, limit)
+
     async def _rows(self, prefix: bytes) -> AsyncIterator[KeyValue]:
         start = prefix
         while True:
@@ -178,6 +192,32 @@ class ClusterStore:
             if len(rows) < PAGE_ROWS:
                 return
             start = rows[-1].key + b"\0"
+
+    # Indexes
+
+    async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
+        """See :class:`IndexStore`."""
+        prefix, read = _index_folder(range.component), self._range_back if reverse else self._range
+        rows = await read(prefix + range.start, prefix + range.end, limit)
+        entries = [_split_position(row.key[len(prefix) :], row.value) for row in rows]
+        names = [_head_row(Address(range.component, 0, key)) for _, key in entries]
+        *heads, seal = await self._values([*names, _seal_row(range.component, range.index)])
+        return [Match(*entry, head) for entry, head in zip(entries, heads, strict=True)], seal
+
+    async def count(self, range: IndexRange) -> tuple[int, bytes]:
+        """See :class:`IndexStore`."""
+        prefix = _index_folder(range.component)
+        count = await self._client.count(prefix + range.start, prefix + range.end)
+        return count, (await self._values([_seal_row(range.component, range.index)]))[0]
+
+    async def seal(self, component: str, index: str, seal: bytes) -> None:
+        """See :class:`IndexStore`."""
+        row = _seal_row(component, index)
+        await commit_with_reserve(self._client.transaction().then(op.put(row, seal) if seal else op.delete(row)))
+
+    async def _values(self, names: list[bytes]) -> list[bytes]:
+        rows = await asyncio.gather(*map(self._client.get, names))
+        return [b"" if row is None else row.value for row in rows]
 
     # Writing
 
@@ -218,7 +258,7 @@ class ClusterStore:
             operations += 2 + len(commit.entries)
             size += len(commit.head or b"") + len(key[1])
             for entry in commit.entries:
-                size += len(entry.value or b"") + len(entry.name)
+                size += len(entry.value or b"") + len(entry.name) + len(key[1])
             if group and (operations > self._operations_max or size > GROUP_BYTES_MAX or key in group):
                 break
             group[key] = self._requests.popleft()
@@ -288,7 +328,7 @@ class ClusterRows:
 
     async def dump(self) -> AsyncIterator[list[Row]]:
         """See :class:`BulkStore`."""
-        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/"):
+        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/", b"indexes/"):
             start, limit = prefix, 16
             while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
                 yield [_decode_row(row, self._daemons) for row in rows]
@@ -329,6 +369,18 @@ def _head_row(address: Address) -> bytes:
     return b"state/%b/%b" % (address.component.encode(), address.key)
 
 
+def _index_folder(component: str) -> bytes:
+    return b"indexes/%b/" % component.encode()
+
+
+def _seal_row(component: str, index: str) -> bytes:
+    return f"seals/{component}/{index}".encode()
+
+
+def _split_position(position: bytes, value: bytes) -> tuple[bytes, bytes]:
+    return position[: int(value)], position[int(value) :]
+
+
 def _slot_prefix(folder: str, slot_id: SlotId) -> str:
     """
     >>> _slot_prefix("reminders", ("Cart", 17)), _slot_prefix("timed", ("Metrics", "rack 1/host 2"))
@@ -339,6 +391,8 @@ def _slot_prefix(folder: str, slot_id: SlotId) -> str:
 
 
 def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
+    if kind == "index":
+        return b"indexes/%b/%b%b" % (address.component.encode(), name, address.key)
     if kind == "reminder":
         prefix = _slot_prefix("reminders", (address.component, address.slot))
         return f"{prefix}{quote(name, safe='')}/".encode() + address.key
@@ -354,6 +408,8 @@ def _entry_folder(address: Address, kind: Kind) -> bytes:
 
 def _encode_entry(entry: Entry) -> bytes:
     assert entry.value is not None, "a deletion has no value to encode"
+    if entry.kind == "index":
+        return b"%d" % len(entry.name)
     if entry.kind == "reminder":
         return msgspec.json.encode(entry.due)
     return _TIME.pack(entry.due) + entry.value if entry.kind in TIMED else entry.value
@@ -373,6 +429,9 @@ def _decode_row(row: KeyValue, daemons: Container[str]) -> Row:
         component = name.decode()
         if folder == b"state":
             return Row(component, rest, "head", None, b"", row.value)
+        if folder == b"indexes":
+            name, key = _split_position(rest, row.value)
+            return Row(component, key, "index", None, name, b"")
         if folder == b"entries":
             kind, key, name = rest.split(b"/", 2)
             if kind.decode() not in get_args(Kind):

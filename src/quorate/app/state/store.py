@@ -8,15 +8,20 @@ the commits of a former owner.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Sequence
-from typing import Final, Literal, Protocol, TypeAlias
+from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
 from quorate.app.model.slots import Slot, SlotId
 
-__all__ = ["TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "Kind", "Listed", "Row", "StateStore"]
+__all__ = [
+    "TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "IndexRange", "IndexStore", "Kind", "Listed", "Match",
+    "Row", "StateStore", "scan_back",
+]  # fmt: skip
 
-Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed"]
+PAGE_ENTRIES: Final = 256
+
+Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed", "index"]
 """What an entry is; docs/internals/state.md has the formats."""
 
 Listed: TypeAlias = Literal["reminder", "message", "failed"]
@@ -83,7 +88,8 @@ class StateStore(Protocol):
 
     A store may have a text attribute ``identity`` without credentials. The app records it, and refuses any other.
     It may also have a coroutine method ``check_writable()``, which the health probe calls, and which raises if commits
-    cannot succeed now.
+    cannot succeed now. With a coroutine method ``scan_back()``, which is like ``scan()`` but returns the last entries in
+    descending order, maps can be read in reverse without reading all items. Indexes need an :class:`IndexStore`.
     """
 
     entries_max: int
@@ -130,6 +136,61 @@ class StateStore(Protocol):
 
         ``after`` is a row of the previous page. It may lack its value, and may have been deleted since.
         """
+
+
+async def scan_back(
+    store: StateStore, address: Address, kind: Kind, start: bytes, end: bytes, limit: int
+) -> list[Entry]:
+    """Return the last ``limit`` entries with ``start <= name < end`` of any store, in descending order."""
+    entries: list[Entry] = []
+    if (method := getattr(store, "scan_back", None)) is not None:
+        entries = await method(address, kind, start, end, limit)
+        return entries
+    while True:
+        page = await store.scan(address, kind, start, end, PAGE_ENTRIES)
+        entries = (page[::-1] + entries)[:limit]
+        if len(page) < PAGE_ENTRIES:
+            return entries
+        start = page[-1].name + b"\0"
+
+
+class IndexRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The entries of the kind "index" in a component whose positions satisfy ``start <= position < end``.
+
+    The position of an entry is its name followed by its key. ``index`` only selects the seal.
+    """
+
+    component: str
+    index: str
+    start: bytes
+    end: bytes
+
+
+class Match(msgspec.Struct, frozen=True, gc=False):
+    """An entry of the kind "index", with the head of its key. The head may be of a later commit, and may be empty."""
+
+    name: bytes
+    key: bytes
+    head: bytes
+
+
+@runtime_checkable
+class IndexStore(Protocol):
+    """What indexes need of a :class:`StateStore`. It is optional.
+
+    Commits write the rows of indexes as entries of the kind "index" with empty values. These are never read by key, and
+    no name is a prefix of another. An index also has a *seal*: a few bytes that are set while it is complete. The seal
+    is read after the entries, or in the same snapshot.
+    """
+
+    async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
+        """Return the first ``limit`` entries by position, or the last ones in descending order, and the seal."""
+
+    async def count(self, range: IndexRange) -> tuple[int, bytes]:
+        """Return the number of entries, and the seal."""
+
+    async def seal(self, component: str, index: str, seal: bytes) -> None:
+        """Store the seal of an index durably. An empty one is deleted, and a missing one is read as empty."""
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):

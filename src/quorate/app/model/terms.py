@@ -1,0 +1,150 @@
+"""Terms, which are the results of index functions, as bytes that sort as the values do in Python. Pure.
+
+A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, and then a form that is no
+prefix of another. Stored rows depend on these forms, so they must never change.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import struct
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+__all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "encode_term", "parse_part"]
+
+Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enum | date | datetime | time
+Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
+
+END: Final = b"."
+"""Lower than the byte of each family, so that a tuple sorts before its extensions."""
+TERM_BYTES_MAX: Final = 512
+
+FAMILIES: Final = {
+    b"b": "bytes",
+    b"d": "a date",
+    b"m": "a datetime",
+    b"n": "a number",
+    b"s": "text",
+    b"t": "a time",
+    b"u": "a UUID",
+}
+"""Python can order two values exactly if they are of the same family."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_SIGN: Final = 1 << 63
+_INVERT: Final = bytes(range(255, -1, -1))
+_pack_float: Final = struct.Struct(">d").pack
+_pack_count: Final = struct.Struct(">cQ").pack
+
+
+def encode_term(term: Any) -> bytes:
+    """Return the bytes of a scalar or a tuple of scalars. Raises ValueError.
+
+    >>> encode_term(("anna", 2)) < encode_term(("anna", 10.5)) < encode_term("anna!")
+    True
+    """
+    data = b"".join([encode_part(part) for part in term]) if isinstance(term, tuple) else encode_part(term)
+    if len(data) > TERM_BYTES_MAX:
+        raise ValueError(f"the result has {len(data)} bytes: expected at most {TERM_BYTES_MAX}; use a prefix or a hash")
+    return data + END
+
+
+def encode_part(value: Any) -> bytes:
+    """Return the bytes of a scalar. Raises ValueError."""
+    encode = _ENCODERS.get(type(value))
+    if encode is not None:
+        return encode(value)
+    if isinstance(value, enum.Enum):
+        return encode_part(value.value)
+    for cls, encode in _ENCODERS.items():
+        if isinstance(value, cls):
+            return encode(value)
+    raise ValueError(
+        f"a value of type {type(value).__name__} cannot be ordered: expected str, bytes, a number, UUID, an enum, a "
+        "date or an aware time"
+    )
+
+
+def parse_part(text: str, family: bytes) -> bytes:
+    """Return the bytes of a scalar that a person has typed. Raises ValueError."""
+    try:
+        return encode_part(_PARSERS[family](text))
+    except (ValueError, ArithmeticError) as error:
+        reason = f" ({error})" if family in (b"m", b"t") else ""
+        raise ValueError(f"the index has {FAMILIES[family]} there{reason}") from None
+
+
+def _encode_text(value: str) -> bytes:
+    return b"s%b\0\1" % str.encode(value, "utf-8", "surrogatepass").replace(b"\0", b"\0\xff")
+
+
+def _encode_bytes(value: bytes) -> bytes:
+    return b"b%b\0\1" % value.replace(b"\0", b"\0\xff")
+
+
+def _encode_float(value: float, rest: bytes = b"=") -> bytes:
+    if value != value:
+        raise ValueError("NaN cannot be ordered: use None, or another number")
+    data = _pack_float(value + 0.0)  # the sum turns -0.0 into 0.0
+    return b"n%b%b" % (data.translate(_INVERT), rest) if value < 0 else b"n%c%b%b" % (data[0] | 128, data[1:], rest)
+
+
+def _encode_int(value: int) -> bytes:
+    return _encode_float(float(value)) if -(1 << 53) <= value <= 1 << 53 else _encode_decimal(Decimal(value))
+
+
+def _encode_decimal(value: Decimal) -> bytes:
+    """Return the nearest float, and unless that is exact, the side on which the value lies and all its digits."""
+    nearest = math.nan if value.is_nan() else float(value)
+    if value.is_nan() or value == (exact := Decimal.from_float(nearest)):
+        return _encode_float(nearest)
+    digits = "".join(map(str, value.as_tuple().digits)).rstrip("0")
+    magnitude = b"%b%b." % ((_SIGN + value.adjusted()).to_bytes(8, "big"), digits.encode())
+    side = b"<" if value < exact else b">"
+    return _encode_float(nearest, side + (magnitude.translate(_INVERT) if value < 0 else magnitude))
+
+
+def _encode_datetime(value: datetime) -> bytes:
+    try:
+        return _pack_count(b"m", _SIGN + (value - _EPOCH) // _MICROSECOND)
+    except TypeError:
+        raise ValueError(f"the time {value} has no time zone: use an aware one, such as q.now()") from None
+
+
+def _encode_time(value: time) -> bytes:
+    if value.utcoffset() is None:
+        raise ValueError(f"the time {value} has no time zone: use an aware one")
+    return b"t" + _encode_datetime(datetime.combine(_EPOCH, value))[1:]
+
+
+def _parse_number(text: str) -> Decimal | bool:
+    return text.lower() == "true" if text.lower() in ("true", "false") else Decimal(text)
+
+
+_ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
+    str: _encode_text,
+    bytes: _encode_bytes,
+    bool: _encode_int,
+    int: _encode_int,
+    float: _encode_float,
+    Decimal: _encode_decimal,
+    UUID: lambda value: b"u%b" % value.bytes,
+    datetime: _encode_datetime,  # before date, which is its base class
+    date: lambda value: _pack_count(b"d", value.toordinal()),
+    time: _encode_time,
+}
+_PARSERS: Final[dict[bytes, Callable[[str], Any]]] = {
+    b"b": lambda text: text.encode(errors="surrogateescape"),
+    b"d": date.fromisoformat,
+    b"m": lambda text: datetime.fromisoformat(text.replace("Z", "+00:00")),
+    b"n": _parse_number,
+    b"s": str,
+    b"t": lambda text: time.fromisoformat(text.replace("Z", "+00:00")),
+    b"u": UUID,
+}

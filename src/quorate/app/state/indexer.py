@@ -1,0 +1,99 @@
+"""Derives the index rows of a key from its value. Pure.
+
+A head lists the names of its key's rows, and each commit that changes the value brings both up to date. So the rows
+always agree with the heads, and a worker can delete rows of an index whose function it does not have.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.model.definition import Definition
+from quorate.app.model.search import index_prefix
+from quorate.app.model.terms import encode_term
+from quorate.app.state.changes import Changes
+from quorate.app.state.head import Head
+from quorate.app.state.store import Entry
+from quorate.errors import InvalidArgument
+
+__all__ = ["Indexer"]
+
+Value: TypeAlias = tuple[msgspec.Raw, ...]
+
+
+@final
+class Indexer:
+    """The indexes of one component in one worker."""
+
+    __slots__ = ("_checked", "_checked_rows", "_definition", "_indexes", "written")
+
+    def __init__(self, definition: Definition) -> None:
+        self.written: set[str] = set()
+        """The indexes whose rows this worker writes. Until a build starts, it only runs the function."""
+        self._definition: Final = definition
+        self._indexes: Final = [
+            (name, index_prefix(name, index.version), index.type, index.function)
+            for name, index in definition.indexes.items()
+        ]
+        self._checked: Value = ()
+        """The value of the last :meth:`check`, which usually is that of the next :meth:`update`."""
+        self._checked_rows: dict[str, bytes] = {}
+
+    def check(self, schema: int, value: Value, shown: str) -> None:
+        """Raise InvalidArgument if a value cannot be indexed."""
+        rows, errors = self._evaluate(schema, value)
+        for name, error in errors.items():
+            raise InvalidArgument(
+                f"the index {name} cannot take the new state of {shown}, so that was not stored: {_describe(error)}"
+            ) from error
+        self._checked, self._checked_rows = value, rows
+
+    def update(self, head: Head, changes: Changes, shown: str) -> None:
+        """Add to changes of a value those of its index rows. Raises InvalidArgument."""
+        value = changes.fields["value"]
+        if value and value is not self._checked:
+            self.check(changes.fields.get("schema", head.schema), value, shown)
+        self._replace(head, changes, self._checked_rows if value else {})
+        self._checked, self._checked_rows = (), {}
+
+    def repair(self, head: Head) -> tuple[Changes, dict[str, str]]:
+        """Return the changes that give a stored value its rows, and the error of each index that cannot take it."""
+        changes = Changes()
+        rows, errors = self._evaluate(head.schema, head.value) if head.value else ({}, {})
+        self._replace(head, changes, rows)
+        return changes, {name: _describe(error) for name, error in errors.items()}
+
+    def _replace(self, head: Head, changes: Changes, rows: dict[str, bytes]) -> None:
+        written = self.written
+        old, new = head.indexed, tuple([row for name, row in rows.items() if name in written])
+        if new != old:
+            changes.fields["indexed"] = new
+            for row in old:
+                if row not in new:
+                    changes.entries["index", row] = Entry("index", row, None)
+            for row in new:
+                if row not in old:
+                    changes.entries["index", row] = Entry("index", row, b"")
+
+    def _evaluate(self, schema: int, value: Value) -> tuple[dict[str, bytes], dict[str, BaseException]]:
+        rows: dict[str, bytes] = {}
+        errors: dict[str, BaseException] = {}
+        decoded_as = decoded = None
+        for name, prefix, type, function in self._indexes:
+            try:
+                if type is not decoded_as:  # the stored bytes count, so that a write and a build agree
+                    decoded, decoded_as = self._definition.decode_state(schema, value[0], type), type
+                term = function(decoded)
+                if term is not None:
+                    rows[name] = prefix + encode_term(term)
+            except KeyboardInterrupt:  # noqa: PERF203
+                raise
+            except BaseException as error:  # nothing that user code raises may end the worker
+                errors[name] = error
+        return rows, errors
+
+
+def _describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()[:300]
