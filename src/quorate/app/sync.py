@@ -10,7 +10,7 @@ import concurrent.futures
 import dataclasses
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import Any, Final, TypeVar, final
 
@@ -64,6 +64,17 @@ class SyncRunning:
             call.close()
             raise
         return connection.run(call)
+
+    def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
+        """Yield the values of a search or a stream: ``for key, order in running.iterate(Order.open.find("anna"))``."""
+
+        async def advance() -> list[T]:
+            async for value in values:
+                return [value]
+            return []
+
+        while page := self.call(advance()):
+            yield page[0]
 
     def close(self) -> None:
         """Disconnect this process, and end the calls of its other threads. A second call does nothing."""

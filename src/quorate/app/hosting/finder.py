@@ -179,12 +179,12 @@ class Finder:
     async def _has_state(self, address: Address) -> bool:
         head = _decode(address.component, address.key, (await self._store.load(address))[1])
         start = b""
-        while not head.value and head.generations:
+        while not head.value and head.generations:  # skips from map to map, and over the items that wait for a sweep
             entries = await self._store.scan(address, "item", start, b"\xff", 1)
             if not entries:
                 break
             quoted = entries[0].name.partition(b"/")[0]
-            live = b"%b/%d/" % (quoted, head.generations.get(unquote(quoted.decode()), 0))
+            live = b"%b/%d/" % (quoted, head.generation(unquote(quoted.decode())))
             if entries[0].name.startswith(live):
                 return True
             start = live if entries[0].name < live else prefix_end(quoted + b"/")

@@ -19,6 +19,7 @@ import msgspec
 from quorate.app.hosting.chores import Chore
 from quorate.app.hosting.erasing import serve_erasing
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.indexes import Indexes
 from quorate.app.hosting.outbox import receiver_of
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import (
@@ -29,6 +30,8 @@ from quorate.app.hosting.requests import (
     Load,
     Measure,
     ParseKey,
+    Prepare,
+    Reindex,
     Release,
     Request,
     Scan,
@@ -62,7 +65,10 @@ _log = logging.getLogger("quorate.app")
 class Maintenance:
     """Answers the requests in :mod:`quorate.app.hosting.requests`."""
 
-    def __init__(self, host: Host, definitions: Mapping[str, Definition], store: StateStore, vitals: Vitals) -> None:
+    def __init__(
+        self, host: Host, definitions: Mapping[str, Definition], store: StateStore, vitals: Vitals, indexes: Indexes
+    ) -> None:
+        self._indexes = indexes
         self._host = host
         self._definitions = definitions
         self._store = store
@@ -112,6 +118,12 @@ class Maintenance:
                 write = functools.partial(self._write, owned, request)
                 await self._host.between_instances(owned, address.key, write, start_by)
                 return None
+            case Prepare():
+                return await self._indexes.prepare(request)
+            case Reindex():
+                return await self._indexes.reindex(request)
+            case _:
+                return await self._indexes.finder.serve(request)
 
     def _owned(self, address: Address) -> OwnedSlot:
         owned = self._host.owned.get((address.component, address.slot))

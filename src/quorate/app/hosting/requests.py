@@ -1,4 +1,4 @@
-"""What an operator can ask of a worker. Pure.
+"""What an operator, a search or the builder of an index can ask of a worker. Pure.
 
 A request is the argument of a call to the method ``ADMIN``, which workers of Quorate 0.1 answer with Unsupported.
 """
@@ -10,11 +10,12 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from quorate.app.model.search import Query, SearchRequest
 from quorate.app.state.store import Address, Kind, Row
 
 __all__ = [
-    "ADMIN", "Entries", "Erase", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "Release", "Request", "Scan", "Settle",
-    "Write", "WriteIf", "digest_of",
+    "ADMIN", "Entries", "Erase", "Examine", "Keys", "Listed", "Load", "Measure", "ParseKey", "ParseQuery", "Prepare",
+    "Reindex", "Reindexed", "Release", "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
 ADMIN: Final = ".admin"
@@ -128,6 +129,39 @@ class Release(msgspec.Struct, tag=True):
     """Each with its pair, its value, and its sender if that has messages of the pair."""
 
 
+class ParseQuery(msgspec.Struct, tag=True):
+    """Return ``query`` with conditions that a person has typed, which get the types of the index's rows."""
+
+    query: Query
+    parts: list[str]
+    since: str | None
+    before: str | None
+
+
+class Prepare(msgspec.Struct, tag=True):
+    """Write the rows of these indexes from now on, and return the slots in which that holds for all later commits."""
+
+    component: str
+    versions: dict[str, int]
+
+
+class Reindex(msgspec.Struct, tag=True):
+    """Bring the index rows of some keys up to date, and return :class:`Reindexed`."""
+
+    component: str
+    versions: dict[str, int]
+    scan: str
+    keys: list[bytes]
+
+
+class Reindexed(msgspec.Struct):
+    """Each misfit is a key, its description, an index and the error. ``has_calls``: the worker also serves calls."""
+
+    misfits: list[tuple[bytes, str, str, str]]
+    has_calls: bool
+
+
 Request: TypeAlias = (
     Erase | Release | Load | Scan | Keys | Entries | ParseKey | Measure | Examine | Write | WriteIf | Settle
-)
+    | SearchRequest | ParseQuery | Prepare | Reindex
+)  # fmt: skip

@@ -12,6 +12,7 @@ import msgspec
 from quorate.app.model.annotations import name_of
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
+from quorate.app.model.listing import Listing
 from quorate.app.model.search import PAGE_ROWS, Count, Find, Hit, KeyPage, ListKeys, Page, Query
 from quorate.app.model.terms import Scalar, Term, encode_part
 from quorate.errors import ConfigError, InvalidArgument
@@ -115,8 +116,8 @@ class BoundIndex(Generic[K, V]):
 
 
 @final
-class Matches(Generic[K, V]):
-    """The result of ``find()``: an asynchronous iterator of keys and values, which reads one page at a time."""
+class Matches(Listing[tuple[K, V]]):
+    """The result of ``find()``: keys with their values. Use ``async for``, or ``for`` in a plain ``def`` method."""
 
     def __init__(self, definition: Searchable, type: type[V], query: Query, limit: int | None) -> None:
         self._definition = definition
@@ -133,8 +134,10 @@ class Matches(Generic[K, V]):
         last = self._last
         return (self._query if last is None else self._query.after(last.term + last.key)).to_cursor()
 
-    def __aiter__(self) -> Matches[K, V]:
-        return self
+    async def aclose(self) -> None:
+        """End the iteration early. Dropping the iterator does the same."""
+        self._hits.clear()
+        self._unread = None
 
     async def __anext__(self) -> tuple[K, V]:
         definition = self._definition
@@ -172,7 +175,7 @@ def indexes_of(cls: type) -> dict[str, Index[Any]]:
     return indexes
 
 
-def list_keys(cls: type[Component[K]], prefix: str | bytes) -> AsyncIterator[K]:
+def list_keys(cls: type[Component[K]], prefix: str | bytes) -> Listing[K]:
     """Return the keys of a component that have a value or map items; see ``App.keys``."""
     definition = _definition_of(cls)
     if definition.key_type is type(None):
@@ -181,7 +184,7 @@ def list_keys(cls: type[Component[K]], prefix: str | bytes) -> AsyncIterator[K]:
         raise InvalidArgument(
             f"invalid prefix={prefix!r} for {definition.name}: only str and bytes keys have prefixes, of their own type"
         )
-    return _keys(definition, prefix.encode(errors="surrogatepass") if isinstance(prefix, str) else prefix)
+    return Listing(_keys(definition, prefix.encode(errors="surrogatepass") if isinstance(prefix, str) else prefix))
 
 
 def _prefix_type(definition: Searchable) -> Any:
