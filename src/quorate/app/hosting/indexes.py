@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -71,17 +71,20 @@ class Indexes:
         """Return what is being built, or an empty text."""
         return next((f"an index of {name}" for name, builder in self._builders.items() if builder.is_busy), "")
 
-    def went_back(self) -> None:
-        """Note that the database has lost commits. The worker has to join again."""
+    def went_back(self, rejoin: Callable[[], None]) -> None:
+        """Note that the database has lost commits, and let the worker join again."""
         self._went_back_at = time.monotonic()
+        rejoin()
 
     # Joining
 
     async def join(self) -> None:
-        """Give up the indexes that this worker cannot keep up to date. This runs after it registers, before it claims.
+        """Check the store, and give up the indexes that this worker cannot keep up to date.
 
-        A builder writes the record first and looks for workers next, so one of the two always notices the other.
+        This runs after each registration, before the worker claims. A builder writes the record first and looks for
+        workers next, so one of the two always notices the other.
         """
+        await self._binding.check()
         store, client, table = self._binding.store, self._binding.client, self._asker.watcher.table
         if not isinstance(store, IndexStore):
             if await read_all(client):
@@ -159,7 +162,7 @@ class Indexes:
         misfits = []
         for (owned, key), outcome in zip(keys, outcomes, strict=True):
             if isinstance(outcome, (InvalidArgument, LimitExceeded)):  # the head cannot be read, or has no room
-                outcome = dict.fromkeys(request.versions, str(outcome)[:300])  # noqa: PLW2901
+                outcome = dict.fromkeys(request.versions, str(outcome)[:300])
             if isinstance(outcome, BaseException):
                 raise outcome
             misfits += [(key, owned.describe(key), name, error) for name, error in outcome.items()]
