@@ -76,7 +76,7 @@ class Asker:
                     progress, answer = await self.serve(request)
                 else:
                     progress, answer = await self.ask(worker, request, tuple[str, result | None], SEARCH_SECONDS)
-            except (NotHappened, Indeterminate) as error:
+            except (NotHappened, Indeterminate) as error:  # noqa: PERF203
                 if isinstance(error, (Unsupported, Overloaded)):
                     raise
                 reason = error

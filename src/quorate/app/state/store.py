@@ -88,8 +88,8 @@ class StateStore(Protocol):
 
     A store may have a text attribute ``identity`` without credentials. The app records it, and refuses any other.
     It may also have a coroutine method ``check_writable()``, which the health probe calls, and which raises if commits
-    cannot succeed now. With a coroutine method ``scan_back()``, which is like ``scan()`` but returns the last entries in
-    descending order, maps can be read in reverse without reading all items. Indexes need an :class:`IndexStore`.
+    cannot succeed now. With a coroutine method ``scan_back()``, which is like ``scan()`` but returns the last entries
+    in descending order, maps can be read in reverse without reading all items. Indexes need an :class:`IndexStore`.
     """
 
     entries_max: int
@@ -142,10 +142,9 @@ async def scan_back(
     store: StateStore, address: Address, kind: Kind, start: bytes, end: bytes, limit: int
 ) -> list[Entry]:
     """Return the last ``limit`` entries with ``start <= name < end`` of any store, in descending order."""
-    entries: list[Entry] = []
     if (method := getattr(store, "scan_back", None)) is not None:
-        entries = await method(address, kind, start, end, limit)
-        return entries
+        return list(await method(address, kind, start, end, limit))
+    entries: list[Entry] = []
     while True:
         page = await store.scan(address, kind, start, end, PAGE_ENTRIES)
         entries = (page[::-1] + entries)[:limit]
