@@ -34,6 +34,7 @@ CHANGES_MAX: Final = 3
 TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
 """The row of an older write may have been swept."""
 
+Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
 Follow: TypeAlias = Callable[[Server | None, Server, bool], Awaitable[None]]
 """Receives the former server, the new one, and whether commits were lost. The new one is not used if this raises."""
 
@@ -43,9 +44,9 @@ SELECT {schema}.quorate_server(), {schema}.quorate_place(), current_database(), 
     FROM unnest($3::text[]) r (writer)
 ), (
     -- pg_restore creates the key of a table after its rows.
-    SELECT count(*) = 5 FROM pg_index WHERE indisprimary AND indrelid IN (
+    SELECT count(*) = 7 FROM pg_index WHERE indisprimary AND indrelid IN (
         SELECT to_regclass('{schema}.quorate_' || name)
-        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers']) name
+        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers', 'indexed', 'seals']) name
     )
 ) FROM {schema}.quorate_check($1, $2)
 """
@@ -167,9 +168,7 @@ class Continuity:
             await self._database.fetch(_CONFIRM, self._owner[0], timeout=CONFIRM_SECONDS)
         self._settled_doubts = max(self._settled_doubts, doubts)
 
-    async def write(
-        self, procedure: Literal["take", "commit"], lane: str, arguments: Callable[[], tuple[object, ...]]
-    ) -> Any:
+    async def write(self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]]) -> Any:
         """Return the result of a procedure. A lane has one write at a time. ``arguments`` may consult ``fence``."""
         writer, is_commit = f"{self._id} {lane}", procedure == "commit"
         for _ in range(CHANGES_MAX):

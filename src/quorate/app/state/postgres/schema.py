@@ -11,13 +11,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.app.state.postgres import schema_indexes as indexes
+
 __all__ = [
     "CREATE", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "REWRITE", "UPGRADE", "UPGRADES", "VERSION",
     "WRITER_DAYS",
 ]  # fmt: skip
 
 VERSION: Final = 1
-UPGRADES: Final = 1
+UPGRADES: Final = 2
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
 OTHER_VERSION: Final = "QR001"
@@ -214,16 +216,6 @@ BEGIN
     COMMIT;
 END $$;
 
--- Hands an app to a cluster, whose epochs start anew.
-CREATE PROCEDURE {schema}.quorate_assign(_app integer, _cluster text, _is_complete boolean) LANGUAGE plpgsql AS $$
-BEGIN
-    {read_committed}
-    PERFORM {schema}.quorate_begin();
-    UPDATE {schema}.quorate_apps SET cluster = _cluster, is_complete = _is_complete WHERE app = _app;
-    DELETE FROM {schema}.quorate_slots WHERE app = _app;
-    COMMIT;
-END $$;
-
 -- Writes the heads whose slot and version are current, and returns for each whether it did. NULL keeps a head.
 CREATE FUNCTION {schema}.quorate_write_heads(
     _app integer, _cluster text, _components text[], _slots text[], _keys bytea[], _epochs bigint[],
@@ -288,28 +280,6 @@ BEGIN
         ORDER BY deleted_at LIMIT 16 + cardinality(_keys) FOR UPDATE SKIP LOCKED
     ));
     RETURN _accepted;
-END $$;
-
--- Writes the accepted entries. NULL deletes an entry.
-CREATE FUNCTION {schema}.quorate_write_entries(
-    _app integer, _accepted boolean[], _components text[], _keys bytea[], _kinds text[], _slots text[], _names bytea[],
-    _values bytea[], _dues float8[]
-) RETURNS void {settings} AS $$
-BEGIN
-    DELETE FROM {schema}.quorate_entries WHERE ctid = ANY (ARRAY(
-        SELECT (
-            SELECT ctid FROM {schema}.quorate_entries e
-            WHERE e.app = _app
-                AND (e.component, e.key, e.kind, e.slot, e.name) = (r.component, r.key, r.kind, r.slot, r.name)
-        ) FROM unnest(_accepted, _components, _keys, _kinds, _slots, _names, _values)
-            r (accepted, component, key, kind, slot, name, value)
-        WHERE r.accepted AND r.value IS NULL
-    ));
-    INSERT INTO {schema}.quorate_entries SELECT _app, component, key, kind, slot, name, value, due
-    FROM unnest(_accepted, _components, _keys, _kinds, _slots, _names, _values, _dues)
-        r (accepted, component, key, kind, slot, name, value, due)
-    WHERE r.accepted AND r.value IS NOT NULL
-    ON CONFLICT (app, component, key, kind, slot, name) DO UPDATE SET value = excluded.value, due = excluded.due;
 END $$;
 
 -- Stores a group of commits. _numbers has the number of the commit to which each entry belongs.
@@ -450,24 +420,18 @@ END $$;
 """
 
 # Whichever role upgrades, the additions get the owner and the grants of the existing tables.
-_UPGRADE: Final = """
+_ADOPT: Final = """
 DECLARE
     _heads pg_class := (SELECT c FROM pg_class c WHERE oid = '{schema}.quorate_heads'::regclass);
     _command text;
 BEGIN
-    CREATE TABLE {schema}.quorate_upgrades (number integer PRIMARY KEY);
-    INSERT INTO {schema}.quorate_upgrades VALUES (1);
-    CREATE TABLE {schema}.quorate_writers (
-        writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
-    ) WITH (fillfactor = 20);
-    {upgraded}
     FOR _command IN
         SELECT format(
-            'GRANT %s ON {schema}.quorate_upgrades, {schema}.quorate_writers TO %s', privilege_type,
+            'GRANT %s ON {schema}.%s TO %s', privilege_type, name,
             CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-        ) FROM aclexplode(_heads.relacl)
+        ) FROM aclexplode(_heads.relacl), unnest(ARRAY{tables}) name
         UNION ALL SELECT format('ALTER TABLE {schema}.%s OWNER TO %s', name, _heads.relowner::regrole)
-        FROM unnest(ARRAY['quorate_upgrades', 'quorate_writers']) name
+        FROM unnest(ARRAY{tables}) name
         UNION ALL SELECT format('ALTER ROUTINE %s OWNER TO %s', oid::regprocedure, _heads.relowner::regrole)
         FROM pg_proc WHERE pronamespace = _heads.relnamespace AND proowner <> _heads.relowner
             AND starts_with(proname, 'quorate_')
@@ -475,7 +439,21 @@ BEGIN
         EXECUTE _command;
     END LOOP;
 END;
-""".replace("{upgraded}", _UPGRADED)
+"""
+
+_UPGRADE_1: Final = f"""
+CREATE TABLE {{schema}}.quorate_upgrades (number integer PRIMARY KEY);
+INSERT INTO {{schema}}.quorate_upgrades VALUES (1);
+CREATE TABLE {{schema}}.quorate_writers (
+    writer text COLLATE "C" PRIMARY KEY, number bigint NOT NULL, written_at timestamptz NOT NULL
+) WITH (fillfactor = 20);
+{_UPGRADED}{_ADOPT.replace("{tables}", "['quorate_upgrades', 'quorate_writers']")}
+"""
+
+_UPGRADE_2: Final = f"""
+INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
+{indexes.TABLES}{indexes.ROUTINES}{_ADOPT.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
+"""
 
 
 def _exclusively(body: str) -> str:
@@ -506,14 +484,17 @@ CREATE: Final = _exclusively(f"""
     IF NOT EXISTS (SELECT FROM pg_namespace WHERE '"' || nspname || '"' = '{{schema}}') THEN
         CREATE SCHEMA {{schema}};
     END IF;
-    {_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE}
+    {_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE_1}{_UPGRADE_2}
 """)
 """One statement that creates everything, unless it exists."""
 
-_UPGRADE_ONCE: Final = f"IF NOT {_has_table('quorate_upgrades')} THEN {_UPGRADE} END IF;"
+_UPGRADE_ONCE: Final = f"""
+    IF NOT {_has_table("quorate_upgrades")} THEN {_UPGRADE_1} END IF;
+    IF NOT {_has_table("quorate_indexed")} THEN {_UPGRADE_2} END IF;
+"""
 
 UPGRADE: Final = " ".join(_exclusively(_UPGRADE_ONCE).split())
 """One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers go on meanwhile."""
 
-REWRITE: Final = _exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}")
+REWRITE: Final = _exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
 """One statement that makes the functions of a renamed schema use its new name."""

@@ -19,7 +19,7 @@ from quorate.app.model.slots import Slot, SlotId, claim_key
 from quorate.app.state.postgres.batcher import Batcher
 from quorate.app.state.postgres.continuity import Continuity
 from quorate.app.state.postgres.database import Database
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.errors import LimitExceeded, Moved
 
 __all__ = ["PostgresStore"]
@@ -28,6 +28,7 @@ LANES: Final = 2
 """The most groups of commits in flight. A slot has one lane: overlapping shared locks could starve its next owner."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 DUE_PAGE_ROWS: Final = 250
+PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
 """Below every stored epoch."""
 
@@ -43,6 +44,9 @@ class PostgresStore:
 
     def __init__(self, database: Database, app: int, cluster: str) -> None:
         self.continuity: Final = Continuity(database, app, cluster)
+        self._database = database
+        self._upkeep = asyncio.Lock()
+        """For seals and purges, which share a lane."""
         self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
@@ -122,6 +126,13 @@ class PostgresStore:
             results[number - 1].append(Entry(requests[number - 1][2], name, value, due))
         return results
 
+    async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        return [
+            Entry(kind, *row)
+            for row in await self._select("scan_back", *_entry_prefix(address, kind), start, end, limit)
+        ]
+
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """See :class:`StateStore`."""
         return [key for (key,) in await self._select("keys", component, start, limit)]
@@ -149,7 +160,32 @@ class PostgresStore:
                 return
             last = rows[-1]
 
+    # Indexes
+
+    async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
+        """See :class:`IndexStore`."""
+        rows = await self._select("search", range.component, range.index, range.start, range.end, limit, reverse)
+        seal = rows.pop()[0] if rows and rows[-1][1] is None else b""
+        return [Match(*row) for row in rows], seal
+
+    async def count(self, range: IndexRange) -> tuple[int, bytes]:
+        """See :class:`IndexStore`."""
+        [(count, seal)] = await self._select("count_indexed", range.component, range.index, range.start, range.end)
+        return count, seal
+
+    async def seal(self, component: str, index: str, seal: bytes) -> None:
+        """See :class:`IndexStore`."""
+        async with self._upkeep:
+            await self.continuity.write("seal", "upkeep", lambda: (component, index, seal))
+
     # Writing
+
+    async def purge(self, now: float) -> None:
+        """Delete the tombstones that are an hour old at ``now``. Each holds its key, and no commit may come for it."""
+        deleted = PURGE_ROWS
+        while deleted == PURGE_ROWS:
+            async with self._upkeep:
+                deleted = await self.continuity.write("purge", "upkeep", lambda: (now, PURGE_ROWS))
 
     def commit(self, commit: Commit) -> asyncio.Future[int]:
         """See :class:`StateStore`."""
@@ -209,6 +245,13 @@ class PostgresStore:
                     Row(component, key, kind, _decode_slot(slot), *rest) for component, key, kind, slot, *rest in rows
                 ]
                 last = rows[-1][:5]
+        if (await self._database.fetch("SELECT to_regclass('{schema}.quorate_indexed') IS NOT NULL"))[0][0]:
+            after = ("", b"")
+            while rows := await self._select("dump_indexed", *after):
+                yield [
+                    Row(component, place[size:], "index", None, place[:size], b"") for component, place, size in rows
+                ]
+                after = rows[-1][:2]
 
     async def restore(self, rows: Sequence[Row]) -> None:
         """See :class:`BulkStore`."""
