@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import TypeVar
 
 from quorate.app.model.functions import wait
+from quorate.errors import ConfigError
 
 __all__ = ["Listing"]
 
@@ -27,6 +29,8 @@ class Listing(AsyncIterator[T_co]):
             await close()
 
     def __iter__(self) -> Iterator[T_co]:
+        if asyncio._get_running_loop() is not None:
+            raise ConfigError("a listing is read page by page: use `async for` in `async def`")
         while values := wait(self._next()):
             yield values[0]
 
