@@ -45,8 +45,7 @@ class StateMap(ABC, Generic[T]):
         ``after`` is the last key of an earlier listing: this one goes on behind it, which with ``reverse`` means with
         lower keys. Use ``async for``, or ``for`` in a plain ``def`` method.
 
-        Raises Rejected if another call clears the map before the last page is read, and Unsupported for ``reverse`` in
-        a store that cannot scan backward.
+        Raises Rejected if another call clears the map before the last page is read.
         """
 
     def keys(

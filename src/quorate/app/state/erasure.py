@@ -37,14 +37,12 @@ async def sweep_erased(state: KeyState) -> bool:
     """Sweep the items and results of earlier incarnations. Returns False if this has to be repeated."""
     await state.unbundle()
     await state.load()
-    incarnation, failures, clock = state.committed.incarnation, state.failures, state.slot.storage.clock
+    incarnation, failures = state.committed.incarnation, state.failures
 
     def sweep_item(entry: Entry) -> Entry | None:
         return Entry("item", entry.name, None) if int(entry.name.split(b"/")[1]) < incarnation else None
 
     def sweep_result(entry: Entry) -> Entry | None:
-        if (entry.due or 0.0) <= clock.now():  # its own sweep deletes it, and then a new call may take its name
-            return None
         if entry.name.startswith(TRIAL):
             return Entry("result", entry.name, None)
         result = msgspec.msgpack.decode(entry.value or b"", type=Result)
@@ -64,9 +62,15 @@ async def sweep_erased(state: KeyState) -> bool:
 async def _sweep(state: KeyState, kind: Kind, replace: Callable[[Entry], Entry | None]) -> None:
     start, limit = b"", min(state.slot.storage.store.entries_max, PAGE_ENTRIES)
     while True:
+        unsaved, releases = {name for batch in state.queue for name in batch.entries}, state.releases
         page = await state.scan(kind, start, b"\xff", limit)
         await state.load()
         replacements = [replace(entry) for entry in page]
+        # A result that has expired may have been deleted meanwhile, and a new call may have taken its name.
+        now = state.slot.storage.clock.now()
+        expired = {(kind, entry.name) for entry in replacements if entry and entry.due and entry.due <= now}
+        if expired and (state.releases != releases or expired & unsaved):
+            continue
         if changes := Changes(*filter(None, replacements)):
             changes.may_use_reserve = True
             await state.submit(changes, merge=True).wait()

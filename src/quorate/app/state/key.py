@@ -23,6 +23,7 @@ from quorate.app.state.changes import BUNDLE, Changes, Entries
 from quorate.app.state.expiry import note_write
 from quorate.app.state.formats import Formats
 from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
+from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.app.state.window import Window
 from quorate.errors import (
@@ -66,6 +67,7 @@ class Storage:
     formats: Formats
     expiries: Mapping[str, float] = field(default_factory=dict)
     """The seconds of ``expire=``, by component."""
+    indexers: dict[str, Indexer] = field(default_factory=dict)
     outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
     """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
     window: Window = field(default_factory=Window)
@@ -95,7 +97,7 @@ class SlotState:
     ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
     """
 
-    __slots__ = ("_is_taken", "epoch", "expire", "is_tidy", "keys", "slot_id", "storage", "written")
+    __slots__ = ("_is_taken", "epoch", "expire", "indexer", "is_tidy", "keys", "slot_id", "storage", "written")
 
     def __init__(
         self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None]
@@ -105,6 +107,7 @@ class SlotState:
         self.epoch = epoch
         self.written = written
         self.expire = storage.expiries.get(slot_id[0])
+        self.indexer = storage.indexers.get(slot_id[0])
         self.is_tidy = False
         """Whether no key has been changed since the janitor's last round."""
         self.keys: dict[bytes, KeyState] = {}
@@ -199,7 +202,7 @@ class KeyState:
         """The number of calls of :meth:`submit`. While it stays the same, what a sweep has read is still true."""
         self.releasing: set[bytes] | None = None
         self.releases = 0
-        """The pairs whose receipts a sweep is about to delete, and how many were deleted; see ``receipts.py``."""
+        """The pairs whose receipts a sweep is about to delete, and how many receipts and results were deleted."""
         self.queue: list[Batch] = []
         self.transaction: Changes | None = None
         """The changes of the running idempotent call."""
@@ -309,7 +312,7 @@ class KeyState:
     def submit(self, changes: Changes, *, merge: bool = False) -> Batch:
         """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
 
-        Raises LimitExceeded, and changes nothing then.
+        Raises LimitExceeded, or InvalidArgument for a value that an index cannot take, and changes nothing then.
         """
         assert self.is_loaded, "a commit needs the version of the key"
         was_idle = not self.queue
@@ -317,6 +320,8 @@ class KeyState:
         self.slot.is_tidy = False
         if self.slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
             self._add_fields(changes)
+        if self.slot.indexer is not None and "value" in changes.fields:
+            self.slot.indexer.update(self.latest, changes, self.shown)
         head = changes.apply(self.address, self.latest)
         if len(changes.entries) > self.slot.storage.store.entries_max:
             batch = self._bundle(head, changes)

@@ -16,9 +16,9 @@ from quorate.app.model.state import StateMap
 from quorate.app.state.changes import Changes, Entries
 from quorate.app.state.head import Head
 from quorate.app.state.key import KeyState, MapReader
-from quorate.app.state.store import Entry
+from quorate.app.state.store import Entry, scan_back
 from quorate.client.keys import prefix_end
-from quorate.errors import InvalidArgument, Rejected, Unsupported
+from quorate.errors import InvalidArgument, Rejected
 
 __all__ = ["StoredMap"]
 
@@ -165,7 +165,11 @@ class StoredMap(StateMap[T]):
         size = PAGE_ITEMS if limit is None else min(limit, PAGE_ITEMS)
         while start < end and limit != 0:
             unsaved = self._unsaved()  # first, because a commit that ends during the scan leaves the queue
-            page = await (self._scan_backward(start, end, size) if reverse else state.scan("item", start, end, size))
+            if reverse:
+                storage = state.slot.storage
+                page = await storage.read(scan_back(storage.store, state.address, "item", start, end, size))
+            else:
+                page = await state.scan("item", start, end, size)
             if reader.is_cleared or state.committed.incarnation > int(reader.generation.split(b"/")[1]):
                 raise Rejected(
                     f"the map {self._name!r} of {state.shown} was cleared while items() was reading it: start again"
@@ -180,18 +184,6 @@ class StoredMap(StateMap[T]):
                     yield name[len(reader.generation) :].decode(), data
             start, end = (start, low) if reverse else (high, end)
             size = PAGE_ITEMS
-
-    async def _scan_backward(self, start: bytes, end: bytes, limit: int) -> list[Entry]:
-        state = self._view.key
-        storage = state.slot.storage
-        scan = getattr(storage.store, "scan_reverse", None)
-        if scan is None:
-            raise Unsupported(
-                f"reverse=True needs a store that scans backward, and {type(storage.store).__name__} does not: add "
-                "scan_reverse() to it"
-            )
-        entries: list[Entry] = await storage.read(scan(state.address, "item", start, end, limit))
-        return entries
 
     def _unsaved(self) -> Entries:
         """Return the entries that the current context sees and the store may not have yet."""

@@ -72,7 +72,8 @@ async def make_room(state: KeyState, value_bytes: int) -> None:
     This takes commits of its own, because the results and the value together may be too large for one.
     """
     store = state.slot.storage.store
-    room = store.value_max - value_bytes - OVERHEAD_BYTES - len(msgspec.msgpack.encode(state.latest.generations))
+    names = (state.latest.generations, state.latest.indexed)
+    room = store.value_max - value_bytes - OVERHEAD_BYTES - len(msgspec.msgpack.encode(names))
     while room >= 0 and len(msgspec.msgpack.encode(state.latest.results)) > room:
         if not (_large(state.latest) and await _can_spill(state)):
             return
@@ -111,7 +112,7 @@ def _fit(state: KeyState, changes: Changes, results: tuple[Result, ...]) -> bool
     room = state.slot.storage.store.value_max - (len(value[0]) if value else 0)
     if room < 0 or state.size + len(results[-1].value) + 2 * OVERHEAD_BYTES <= room:
         return True  # a value that is too large by itself is for the store to judge
-    rest = (results, state.latest.generations, changes.generations)
+    rest = (results, state.latest.generations, changes.generations, state.latest.indexed)
     return len(msgspec.msgpack.encode(rest)) + OVERHEAD_BYTES <= room
 
 

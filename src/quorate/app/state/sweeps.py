@@ -47,7 +47,9 @@ async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
         return None if await _sweep_map(state, name) else now
     await state.load()
     changes, head = Changes(Entry(kind, name, None)), state.latest
-    if kind == "sweep":
+    if kind == "result":
+        state.releases += 1
+    else:
         changes.fields.update(
             results=tuple(result for result in head.results if result.expires > now),
             spilled_until=head.spilled_until if head.spilled_until > now else 0.0,

@@ -185,6 +185,8 @@ class StateView(State):
             await self.prepare()
         if value and self.key.size + len(value[0]) > self.key.slot.storage.store.value_max // 2:
             await self.prepare(value_bytes=len(value[0]))
+        if value and self.key.slot.indexer is not None:
+            self.key.slot.indexer.check(self.definition.cls.schema, value, self.key.shown)
         changes = self.edit()
         changes.fields["schema"], changes.fields["value"] = self.definition.cls.schema, value
         if changes is not self._changes:
