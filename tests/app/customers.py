@@ -34,8 +34,8 @@ def declare(**options):
             return address
 
         @q.call(idempotent=True)
-        async def note(self, *names: str) -> None:
-            for name in names:
+        async def note(self, names: str) -> None:
+            for name in names.split():
                 await self.state.map(name.partition(":")[0], str).put(name, f"note {name}")
 
         @q.call(idempotent=True)
@@ -43,8 +43,8 @@ def declare(**options):
             await self.state.map(map, str).clear()
 
         @q.call(idempotent=True)
-        async def wake(self, seconds: float, *names: str) -> None:
-            for name in names:
+        async def wake(self, seconds: float, names: str) -> None:
+            for name in names.split():
                 await self.remind(name, after=seconds)
 
         @q.call(idempotent=True)

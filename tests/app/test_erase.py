@@ -26,8 +26,8 @@ async def fill(rig, customer, count=3):
     await customer.at("anna").move("secret road")
     for start in range(0, count, 50):
         names = [f"secret{number}" for number in range(start, min(start + 50, count))]
-        await customer.at("anna").note(*(f"{map}:{name}" for map in ("notes", "other") for name in names))
-        await customer.at("anna").wake(600, *names)
+        await customer.at("anna").note(" ".join(f"{map}:{name}" for map in ("notes", "other") for name in names))
+        await customer.at("anna").wake(600, " ".join(names))
     await rig.settle()
     assert await kinds(rig.running) >= {"head", "item", "reminder", "failed", "result", "received"}
 
@@ -196,7 +196,7 @@ async def test_heads_lose_old_results_and_the_names_of_cleared_maps(store):
     async with run_app(app, store=store) as rig:
         anna = customer.at("anna")
         await anna.move("street")
-        await anna.note("kept:1", "gone:1")
+        await anna.note("kept:1 gone:1")
         await anna.clear("gone")
         await customer.at("ben").note("gone:1")
         await customer.at("ben").clear("gone")
