@@ -168,7 +168,7 @@ async def test_message_that_fails_after_the_erase_is_still_set_aside():
 async def test_erase_depends_on_the_kind_of_state():
     app = q.App("kinds")
 
-    class Base(q.Component[None]):
+    class Cycle:
         @q.call
         async def cycle(self) -> list[int]:
             before = await self.state.get(int, default=0)
@@ -176,17 +176,25 @@ async def test_erase_depends_on_the_kind_of_state():
             await self.state.erase()
             return [before, await self.state.get(int, default=0)]
 
-    single = app.singleton()(type("Single", (Base,), {}))
-    memory = app.singleton(state="memory")(type("Memory", (Base,), {}))
-    own = app.singleton(state="own")(type("Own", (Base,), {}))
-    daemon = app.daemon(state="store")(type("Daemon", (Base,), {}))
+    @app.singleton()
+    class Single(Cycle, q.Component[None]): ...
+
+    @app.sharded(state="memory")
+    class Memory(Cycle, q.Component[str]): ...
+
+    @app.sharded(state="own")
+    class Own(Cycle, q.Component[str]): ...
+
+    @app.daemon(state="store")
+    class Daemon(Cycle, q.Component[None]): ...
+
     async with run_app(app):
-        for component in (single, single, memory, memory):
-            assert await component.at().cycle() == [0, 0]
+        for reference in (Single.at(), Memory.at("a")) * 2:
+            assert await reference.cycle() == [0, 0]
         with pytest.raises(CallFailed, match="keeps its state itself"):
-            await own.at().cycle()
+            await Own.at("a").cycle()
         with pytest.raises(CallFailed, match="share their state"):
-            await daemon.at("test").cycle()
+            await Daemon.at(node="test").cycle()
 
 
 @on_every_store

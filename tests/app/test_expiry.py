@@ -144,7 +144,7 @@ async def test_import_counts_as_a_write_of_every_key():
     app, customer, _ = declare(expire=WEEK)
     async with run_app(app) as rig:
         await customer.at("anna").move("street")
-        await rig.running.client.put(IMPORTED, str(rig.clock.now() + 3 * DAY))
+        await rig.running.client.put(IMPORTED, str(rig.clock.now() + 3 * DAY).encode())
         await rig.clock.advance(10 * DAY - 1)
         assert await stored_keys(rig) == {"anna"}
         await rig.clock.advance(DAY)

@@ -86,6 +86,8 @@ def declare(story, worker=None):
                 await self.state.map("items", int).put(step.token, 1)
             elif step.action == "clear":
                 await self.state.map("items", int).clear()
+            elif step.action == "erase":
+                await self.state.erase()
             elif step.action == "schedule":
                 for number in range(SCHEDULED):
                     await self.remind(f"{step.token}/{number}", after=3600)
@@ -196,6 +198,11 @@ class FaultyStore:
 
     async def scan(self, address, *arguments):
         return await self._read("scan", address, *arguments)
+
+    async def entries(self, component, kind, of, *arguments):
+        rows = await self._store.entries(component, kind, of, *arguments)
+        await self._point(f"entries {of.key.decode()}")
+        return rows
 
     async def due(self, slot_id, until):
         entries = [entry async for entry in self._store.due(slot_id, until)]

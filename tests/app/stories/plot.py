@@ -48,6 +48,8 @@ class Plot:
         self._random = rng = random.Random(seed)
         self.options = {"pipeline": seed % 2 == 1, "passivate": rng.choice([0.001, 600, 600])}
         self.hooks_write = rng.random() < 0.3
+        self.erases = seed % 3 == 0
+        """Whether a key is erased. Its log is written again in the same commit."""
         self.short_seconds = 0.1
         """The limit of calls while a timeout is yet to be injected. A story without faults fits it to the machine."""
         self.invocations = []
@@ -60,6 +62,8 @@ class Plot:
         actions = ["put"]
         if kind in ATOMIC:
             actions += ["item", "item", "clear", "schedule"]
+            if self.erases and key == KEYS[0]:  # no nested call goes there, which would fail without its result
+                actions += ["erase"] * 3
         if kind not in ("thread", "timer", "reminder") and depth < DEPTH_MAX:
             actions += ["send", "send", "remind", "every"] + ["call", "call"] * (key != KEYS[-1])
         for number in range(0 if kind in ("read", "stream") else self._random.randint(1, max(3 - depth, 1))):
@@ -82,7 +86,7 @@ class Plot:
         """Return the names in the map of a key with this log."""
         items = []
         for step in filter(None, map(self.steps.get, log)):
-            if step.action == "clear":
+            if step.action in ("clear", "erase"):
                 items.clear()
             elif step.action == "item":
                 items.append(step.token)

@@ -53,10 +53,14 @@ class Referee:
             self.expect(logs[key][: len(log)] == log, f"{witness} showed {log}, and {key} ends with {logs[key]}")
         counts = Counter(itertools.chain(*logs.values()))
         scheduled = Counter(name.partition("/")[0] for name in reminders)
+        erased = set()
+        for log in logs.values():
+            erases = [at for at, step in enumerate(map(self.plot.steps.get, log)) if step and step.action == "erase"]
+            erased.update(log[: max(erases, default=0)])
         for invocation in self.plot.invocations:
             self._check_outcome(invocation, counts, faults)
             for step in invocation.steps:
-                self._check_step(invocation, step, counts, scheduled)
+                self._check_step(invocation, step, counts, scheduled, step.token in erased)
         for sender, receiver in itertools.product(KEYS, repeat=2):
             messages = [step.child for step in map(self.plot.steps.get, logs[sender]) if step and step.action == "send"]
             sent = [message.steps[0].token for message in messages if message.key == receiver]
@@ -76,6 +80,11 @@ class Referee:
             self.expect(all(stored), f"{invocation} answered, and was not stored")
         if isinstance(error, (NotHappened, InvalidArgument)):
             self.expect(not any(counts[token] for token in invocation.tokens()), f"{invocation}: untrue {error!r}")
+        if isinstance(error, CallFailed) and error.type == "ResultErased":
+            self.expect(all(stored), f"{invocation} lost its result, and was not stored")
+            return
+        if self.plot.erases and invocation.kind == "stream":  # it ends with its instance
+            return
         if faults <= {"cancel", "delay"} and invocation.id in self._started:
             self.expect(all(stored), f"{invocation} started, and did not finish")
         if faults <= {"cancel", "delay"} or (faults <= {"move", "disconnect"} and self._is_repeatable(invocation)):
@@ -85,13 +94,17 @@ class Referee:
         nested = (step.child for step in invocation.steps if step.action == "call")
         return invocation.kind in ATOMIC and all(map(self._is_repeatable, nested))
 
-    def _check_step(self, invocation, step, counts, scheduled):
+    def _check_step(self, invocation, step, counts, scheduled, is_erased):
         is_stored = counts[step.token] > 0
         if step.action == "schedule":
             count = scheduled[step.token]
-            self.expect(count == SCHEDULED * is_stored, f"{count} reminders of {step.token}; stored: {is_stored}")
+            self.expect(
+                count == SCHEDULED * (is_stored and not is_erased),
+                f"{count} reminders of {step.token}; stored: {is_stored}",
+            )
         if step.action in ("send", "remind"):
             has_arrived = counts[step.child.steps[0].token] > 0
-            self.expect(has_arrived or not is_stored, f"{step.child} was lost")
+            is_canceled = is_erased and step.action == "remind"
+            self.expect(has_arrived or is_canceled or not is_stored, f"{step.child} was lost")
             if invocation.kind in ATOMIC:
                 self.expect(is_stored or not has_arrived, f"{step.child} came from a call that was not stored")

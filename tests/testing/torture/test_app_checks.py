@@ -78,3 +78,21 @@ def test_pressure(received, total, rules):
     history.add("c", "all", "audit", result=[["0", "quick", 3, received]])
     history.add("c", "crowded", "total", result=total)
     assert {problem.rule for problem in WORKLOADS["pressure"].check(history.operations())} == rules
+
+
+@pytest.mark.parametrize(
+    ("outcome", "effects", "rules"),
+    [
+        ("ok", [True], set()),
+        ("unknown", [], set()),
+        ("ok", [], {"exactly once"}),
+        ("unknown", [True, True], {"exactly once"}),
+        ("fail", [True], {"true errors"}),
+        ("ok", [False], {"one commit"}),
+    ],
+)
+def test_erasure(outcome, effects, rules):
+    history = HistoryBuilder("erasure")
+    history.end(history.begin("c", "a", "post", "1"), outcome)
+    history.add("c", "all", "audit", result=[["1", effects]])
+    assert {problem.rule for problem in WORKLOADS["erasure"].check(history.operations())} == rules

@@ -26,8 +26,9 @@ __all__ = ["SWEEP_RECEIPT", "add_receipt", "is_in_outbox", "release", "release_u
 
 SWEEP_RECEIPT: Final = b"|"
 """Begins the name of a receipt's sweep, and that of no map."""
-RELEASE_SECONDS: Final = 300.0
-"""A receiver looks at the outbox at a multiple of this time, and at least this long after the first message."""
+RELEASE_SECONDS = 300.0
+"""A receiver looks at the outbox at a multiple of this time, and at least this long after the first message. Torture
+runs shorten it."""
 WAITING_SECONDS: Final = 6 * 3600.0
 """The pause while only an operator can make a difference."""
 

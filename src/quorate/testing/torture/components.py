@@ -16,9 +16,11 @@ from typing import Final
 
 import quorate.app as q
 from quorate import aio
+from quorate.app.state import receipts
 from quorate.errors import QuorateError
 from quorate.testing.child_process import die_with_parent, send_reply
 from quorate.testing.torture.bank import Account, PipelinedAccount
+from quorate.testing.torture.erasure import Tally, Transient
 from quorate.testing.torture.pressure import Absent, Crowded, Sender, Sink
 from quorate.testing.torture.workers import LEDGER
 
@@ -26,11 +28,15 @@ __all__ = ["Counted", "Ledger", "app", "open_ledger"]
 
 TTL_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
+RELEASE_SECONDS: Final = 0.1
+"""Receipts go so soon that a paused sender returns after them."""
 SETTINGS: Final = "QUORATE_TORTURE_WORKER"
 """The environment variable in which a worker keeps its settings, because a poison message restarts it in place."""
 app: Final = q.App("torture")
 app.sharded(slots=16, passivate=5.0)(Account)
 app.sharded(slots=16, passivate=5.0, pipeline=True)(PipelinedAccount)
+app.sharded(slots=8, passivate=5.0)(Transient)
+app.sharded(slots=4, passivate=5.0, pipeline=True)(Tally)
 app.sharded(slots=1)(Crowded)
 app.sharded(slots=16, passivate=5.0)(Sender)
 app.sharded(slots=2)(Sink)
@@ -161,6 +167,7 @@ async def work(url: str, name: str) -> None:
 def main() -> None:
     """Run one worker."""
     die_with_parent()
+    receipts.RELEASE_SECONDS = RELEASE_SECONDS
     os.environ[SETTINGS] = os.environ.get(SETTINGS) or sys.stdin.readline()
     settings = json.loads(os.environ[SETTINGS])
     asyncio.run(work(settings["url"], settings["name"]))

@@ -6,6 +6,7 @@ from quorate.testing.torture.workloads.calls import AppWorkload
 from quorate.testing.torture.workloads.components import Components
 from quorate.testing.torture.workloads.counters import Counters
 from quorate.testing.torture.workloads.elections import Elections
+from quorate.testing.torture.workloads.erasure import Erasure
 from quorate.testing.torture.workloads.inserts import Inserts
 from quorate.testing.torture.workloads.locks import Locks
 from quorate.testing.torture.workloads.pressure import Pressure
@@ -19,6 +20,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
     for workload in (
         Registers, Counters, Inserts, Locks, Elections, Queues, Components, Reminders, Bank, PipelinedBank, Pressure,
+        Erasure,
     )
 }  # fmt: skip
 NEED_WORKERS = frozenset(name for name, workload in WORKLOADS.items() if issubclass(workload, AppWorkload))
