@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import shlex
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Mapping
@@ -15,6 +16,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.admin.connection import Admin, open_admin
+from quorate.app.admin.indexes import Search, find_matches, list_indexes
 from quorate.app.admin.readers import open_reader
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
@@ -24,7 +26,7 @@ from quorate.app.placement.history import History
 from quorate.app.state.store import Address
 from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.console.query import Query
-from quorate.errors import InvalidArgument
+from quorate.errors import InvalidArgument, NotHappened
 
 __all__ = ["AppView", "Apps"]
 
@@ -133,12 +135,24 @@ class AppView:
                 if state["maps"]:
                     map_name = query.get("map", state["maps"][0])
                     items = await inspector.items(address, map_name, "", query.get("items_after"), PAGE_ROWS)
-            return {
+            return await self._indexes(name, query) | {
                 "components": names, "component": name, "declaration": declaration, "listing": keys, "state": state,
                 "map_name": map_name, "map": items, "colors": self._assign_colors(),
                 "reminders": await inspector.reminders(address or name, query.get("reminders_after"), PAGE_ROWS),
                 "messages": await inspector.messages(address or name, query.get("messages_after"), PAGE_ROWS),
             }  # fmt: skip
+
+    async def _indexes(self, component: str, query: Query) -> Document:
+        """Return the indexes of a component, and the matches of a search or the reason why there are none."""
+        matches = refusal = None
+        if query.get("index"):
+            try:
+                since, before = query.get("since") or None, query.get("before") or None
+                search = Search(component, query["index"], _parts(query), since, before, "reverse" in query)
+                matches = await find_matches(self.admin, search, query.get("matches_after"), PAGE_ROWS)
+            except (InvalidArgument, NotHappened) as error:  # the form stays, so that the search can be corrected
+                refusal = str(error)
+        return {"indexes": await list_indexes(self.admin, component), "matches": matches, "refusal": refusal}
 
     async def jobs(self, query: Query) -> Document:
         """Return the jobs with their stored records, also those that no running worker declares."""
@@ -161,3 +175,13 @@ class AppView:
                 )
         chosen = [job for job in jobs if job["name"] == query.get("job")] or jobs
         return {"jobs": jobs, "chosen": next(iter(chosen), None)}
+
+
+def _parts(query: Query) -> list[str]:
+    """Return the words of a search by index. Only double quotes are special, so that O'Brien is a word."""
+    words = shlex.shlex(query.get("parts", ""), posix=True)
+    words.whitespace_split, words.quotes, words.commenters, words.escape = True, '"', "", ""
+    try:
+        return list(words)
+    except ValueError:
+        raise InvalidArgument(f"invalid parts {query['parts']!r}: close the double quote") from None

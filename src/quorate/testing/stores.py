@@ -6,11 +6,14 @@ import asyncio
 import contextlib
 import random
 import time
+import unittest
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, get_args
 
 from quorate.app.model.slots import SlotId
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, Kind, Listed, Row, StateStore
+from quorate.app.state.store import (
+    TIMED, Address, Commit, Due, Entry, IndexRange, IndexStore, Kind, Listed, Match, Row, StateStore, scan_back,
+)  # fmt: skip
 from quorate.errors import LimitExceeded, Moved
 
 __all__ = ["StateStoreSuite"]
@@ -57,6 +60,8 @@ def _entry(kind: Kind, name: bytes, value: bytes = b"value", due: float = 170000
 
 class StateStoreSuite:
     """Tests that every store must pass. Derive a class that pytest collects, and define :meth:`open_store`.
+
+    The tests of indexes are skipped unless the store has a method of :class:`~quorate.app.IndexStore`.
 
     ::
 
@@ -119,7 +124,7 @@ class StateStoreSuite:
     @_test
     async def test_entries_of_every_kind_are_written_replaced_and_deleted(self) -> None:
         for value, due in ((b"\0one", 1700000000.123456), (b"", 0.0)):
-            entries = [_entry(kind, b"a", value, due) for kind in get_args(Kind)]
+            entries = [_entry(kind, b"a", value, due) for kind in get_args(Kind) if kind != "index"]
             await self._write(ANNA, b"head", *entries)
             await self._write(ANNA, b"")  # entries outlive the head
             _expect([await self.store.get(ANNA, entry.kind, b"a") for entry in entries], entries)
@@ -298,3 +303,66 @@ class StateStoreSuite:
             _expect(await self._head(address), b"2")
             _expect(await self.store.get(address, "item", b"a"), _entry("item", b"a", b"2"))
             _expect(await self._due(address, 10.0), [Due(b"", "message", b"a", number)])
+
+    @_test
+    async def test_scan_back_is_ordered_and_bounded(self) -> None:
+        names, step = sorted({*NAMES, *(b"n/%03d" % number for number in range(300))}), self.store.entries_max
+        entries = [_entry("item", name, name) for name in names]
+        for start in range(0, len(entries), step):
+            await self._write(ANNA, None, *entries[start : start + step])
+        await self._write(BEN, None, _entry("item", b"n/999"))
+        for low, high, limit in ((0, len(names) - 1, 1000), (0, len(names) - 1, 3), (2, 9, 100), (20, 290, 40)):
+            page = await scan_back(self.store, ANNA, "item", names[low], names[high], limit)
+            _expect(page, entries[low:high][::-1][:limit])
+
+    # Indexes
+
+    def _index_store(self) -> IndexStore:
+        if not any(hasattr(self.store, name) for name in ("search", "seal")):
+            raise unittest.SkipTest("the store does not implement the optional IndexStore")
+        if not isinstance(self.store, IndexStore):
+            raise AssertionError("the store lacks one of search(), count() and seal()")
+        return self.store
+
+    @_test
+    async def test_index_entries_are_searched_by_name_and_key(self) -> None:
+        store, matches = self._index_store(), []
+        await self._write(Address("Carts", 1, b"other"), b"head", Entry("index", b"i/a.", b""))
+        for key in NAMES:
+            names = [b"i/a.", b"i/\0%\xff'.", b"i/k%b." % key.hex().encode()]
+            await self._write(Address("Cart", 1, key), b"=" + key, *(Entry("index", name, b"") for name in names))
+            matches += [Match(name, key, b"=" + key) for name in names]
+        matches.sort(key=lambda match: match.name + match.key)
+        positions = [match.name + match.key for match in matches] + [END]
+        for low, high, limit in ((0, len(matches), 100), (0, len(matches), 5), (3, 20, 100), (3, 20, 4), (7, 7, 1)):
+            rows = IndexRange("Cart", "i", positions[low], positions[high])
+            _expect(await store.search(rows, limit, False), (matches[low:high][:limit], b""))
+            _expect(await store.search(rows, limit, True), (matches[low:high][::-1][:limit], b""))
+            _expect(await store.count(rows), (high - low, b""))
+
+    @_test
+    async def test_index_entries_change_only_with_their_commit(self) -> None:
+        store, rows = self._index_store(), IndexRange("Cart", "i", b"i/", b"i0")
+        address = Address("Cart", 1, random.Random(1).randbytes(1024))
+        old, new = b"i/a" + random.Random(2).randbytes(650), b"i/b."
+        move = (Entry("index", old, None), Entry("index", new, b""))
+        for _ in range(2):
+            await self._write(address, b"one", Entry("index", old, b""), Entry("index", new, None))
+        late = await self._prepare(address, b"late", *move)
+        await self._take(address)
+        _expect(await _outcome(self.store.commit(late)), "Moved")
+        _expect(await store.search(rows, 10, False), ([Match(old, address.key, b"one")], b""))
+        await self._write(address, b"two", *move, _entry("item", b"a"))
+        _expect(await store.search(rows, 10, False), ([Match(new, address.key, b"two")], b""))
+        await self._write(address, b"", Entry("index", new, None))
+        _expect((await store.search(rows, 10, False), await store.count(rows)), (([], b""), (0, b"")))
+
+    @_test
+    async def test_seals_are_set_replaced_and_deleted(self) -> None:
+        store = self._index_store()
+        await store.seal("Carts", "i", b"other")
+        await store.seal("Cart", "j", b"other")
+        for seal in (b"", b"one", b"two", b""):
+            await store.seal("Cart", "i", seal)
+            rows = IndexRange("Cart", "i", b"i/", b"i0")
+            _expect((await store.search(rows, 1, False), await store.count(rows)), (([], seal), (0, seal)))

@@ -18,13 +18,15 @@ import xxhash
 
 from quorate.app.admin.removal import REMOVING
 from quorate.app.model.slots import Declaration, slot_of
+from quorate.app.placement.table import FORMAT, NEWEST_FORMAT
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSION: Final = 1
+VERSION: Final = 2
+"""A file has version 1 unless its state is of format 3, which Quorate 0.2 must not import."""
 PAGE_BYTES: Final = 1 << 19
 _KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
 
@@ -53,10 +55,11 @@ class _Format(msgspec.Struct):
     version: int
 
 
-class _Header(_Format):
+class _Header(_Format, omit_defaults=True):
     app: str
     components: dict[str, Declaration]
     checksum: str | None = None
+    releases_receipts: bool = False
 
 
 class _StrictDeclaration(Declaration, frozen=True, forbid_unknown_fields=True):
@@ -67,20 +70,28 @@ class _StrictHeader(msgspec.Struct):
     components: dict[str, _StrictDeclaration]
 
 
-def _header_checksum(app: str, components: dict[str, Declaration]) -> str:
-    declarations = sorted((name, declaration.kind, declaration.slots) for name, declaration in components.items())
-    return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((app, declarations)))
+def _header_checksum(header: _Header) -> str:
+    declarations = sorted((name, value.kind, value.slots) for name, value in header.components.items())
+    more = () if header.version == 1 and not header.releases_receipts else (header.version, header.releases_receipts)
+    return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((header.app, declarations, *more)))
 
 
 _line_decoder: Final[msgspec.json.Decoder[Row | dict[str, str]]] = msgspec.json.Decoder(Row | dict[str, str])
 
 
 async def write_archive(
-    path: Path, app: str, components: dict[str, Declaration], pages: AsyncIterator[list[Row]]
+    path: Path,
+    app: str,
+    components: dict[str, Declaration],
+    pages: AsyncIterator[list[Row]],
+    *,
+    format: int = FORMAT,
+    releases_receipts: bool = False,
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
-    header = _Header("quorate-state", VERSION, app, components, _header_checksum(app, components))
+    header = _Header("quorate-state", VERSION if format > FORMAT else 1, app, components, None, releases_receipts)
+    header.checksum = _header_checksum(header)
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
         file.write(encoder.encode_lines([header]))
         async for rows in pages:
@@ -97,15 +108,17 @@ class Archive:
         with self._open() as file:
             line = file.readline(PAGE_BYTES).removeprefix(b"\xef\xbb\xbf")
             version = msgspec.json.decode(line, type=_Format).version
-            if version != VERSION:
+            if not 1 <= version <= VERSION:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
             header = msgspec.json.decode(line, type=_Header)
             msgspec.json.decode(line, type=_StrictHeader)
         self.components: Final = header.components
+        self.format: Final = FORMAT if version == 1 else NEWEST_FORMAT
+        self.releases_receipts: Final = header.releases_receipts
         self._is_header_verified = header.checksum is not None
         if header.checksum is None:
             self._check_declarations()
-        elif header.checksum != _header_checksum(header.app, header.components):
+        elif header.checksum != _header_checksum(header):
             raise self._wrong_header("does not match its checksum")
 
     @contextlib.contextmanager

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.model.slots import Declaration, slot_of
+from quorate.app.placement.table import FORMAT
 from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
 from quorate.app.state.store import BulkStore, Row
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -90,7 +91,10 @@ class Transfer:
             check_finished(source.app.name, source.app.record)
             store = await source.open_state()
             expected = await self._measure(store)
-            await write_archive(temporary, source.app.name, source.app.components, self._pages("copying", store))
+            app, pages = source.app, self._pages("copying", store)
+            await write_archive(
+                temporary, app.name, app.components, pages, format=app.format, releases_receipts=app.releases_receipts
+            )
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()
         return expected.rows
@@ -100,6 +104,7 @@ class Transfer:
         if not path.is_file():
             raise InvalidArgument(f"cannot import {path}: expected a regular file, because it is read twice")
         archive = Archive(path)
+        _inherit(target.app, archive)
         return await self._copy(archive, self._resized(archive.components), target, None)
 
     async def migrate(self, source: Place, target: Place) -> int:
@@ -120,6 +125,7 @@ class Transfer:
                 f"the state is in {target.shown} already: copy it to another store with --to-store, or hand it to the "
                 "new cluster with `quorate app adopt`"
             )
+        _inherit(target.app, app)
         return await self._copy(store, self._resized(app.components), target, app)
 
     async def adopt(self, target: Place, *, is_renamed: bool = False) -> None:
@@ -158,6 +164,8 @@ class Transfer:
             return expected.rows
 
         registration = None if catalog is None else await catalog.register()
+        if catalog is not None and app.format > FORMAT:  # older tables have no place for index rows
+            await catalog.upgrade()
         await app.begin(
             "import" if origin is None else "migrate",
             components,
@@ -283,6 +291,12 @@ class Transfer:
                 "writes to either, and repeat the command"
             )
         return checksum.rows
+
+
+def _inherit(target: StoppedApp, source: StoppedApp | Archive) -> None:
+    """Keep out of the copy the workers that the source keeps out."""
+    target.format = max(target.format, source.format)
+    target.releases_receipts |= source.releases_receipts
 
 
 def _placed(row: Row, components: Components) -> Row:

@@ -9,7 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, jobs, run
+from quorate.cli.commands.app import call, find, jobs, run
 from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
@@ -20,7 +20,16 @@ __all__ = ["app"]
 
 
 @click.group(
-    commands=[run.run, call.call, jobs.jobs, *PLACEMENT_COMMANDS, *STATE_COMMANDS, *ERASE_COMMANDS, *TRANSFER_COMMANDS]
+    commands=[
+        run.run,
+        call.call,
+        jobs.jobs,
+        *PLACEMENT_COMMANDS,
+        *STATE_COMMANDS,
+        find.find,
+        *ERASE_COMMANDS,
+        *TRANSFER_COMMANDS,
+    ]
 )
 def app() -> None:
     """Run and manage the workers of an app.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.state import Document, Inspector, Stored
     from quorate.app.state.store import Address
 
-__all__ = ["STATE_COMMANDS"]
+__all__ = ["STATE_COMMANDS", "after_option", "limit_option", "print_page", "shown_key"]
 
 key_argument = click.argument("key", type=KEY, required=False)
 limit_option = click.option(
@@ -55,24 +55,28 @@ async def _scope(inspector: Inspector, component: str | None, key: bytes | None)
     return component if component is None or key is None else await find_address(inspector.admin, component, key)
 
 
-def _key(row: Document) -> str:
+def shown_key(row: Document) -> str:
+    """Return the key of a row for a terminal."""
     from quorate.app.admin.values import key_of
 
     return readable(key_of(row))
 
 
 def _subject(row: Document) -> str:
-    return f"{row['component']} {_key(row)}".rstrip()
+    return f"{row['component']} {shown_key(row)}".rstrip()
 
 
-def _print_page(page: Document, as_json: bool, noun: str, columns: list[str], rows: list[list[Any]]) -> None:
+def print_page(
+    page: Document, as_json: bool, noun: str, columns: list[str], rows: list[list[Any]], *, wrapped: str = "error"
+) -> None:
+    """Print a page as JSON, or its rows as a table."""
     if as_json:
         print_json(page)
     elif rows:
         out = console()
         cells = [[visible("" if cell is None else str(cell)) for cell in row] for row in rows]
         spare = [column for column in ("sent", "failures") if column in columns]
-        out.print(fitted(out, columns, cells, left=len(columns), spare=spare, wrapped="error"))
+        out.print(fitted(out, columns, cells, left=len(columns), spare=spare, wrapped=wrapped))
         _print_cursor(page)
     else:
         click.echo(f"no {noun}")
@@ -96,8 +100,8 @@ async def keys(component: str, prefix: bytes, limit: int, after: str | None, as_
     """List the stored keys of COMPONENT."""
     async with _inspect(**target) as inspector:
         page = await inspector.keys(component, prefix, after, limit)
-    rows = [[_key(row), row["slot"], row["owner"]] for row in page["keys"]]
-    _print_page(page, as_json, "keys", ["key", "slot", "owner"], rows)
+    rows = [[shown_key(row), row["slot"], row["owner"]] for row in page["keys"]]
+    print_page(page, as_json, "keys", ["key", "slot", "owner"], rows)
 
 
 @click.group()
@@ -296,8 +300,8 @@ async def reminders(
     """List the reminders of APP, COMPONENT or KEY."""
     async with _inspect(**target) as inspector:
         page = await inspector.reminders(await _scope(inspector, component, key), after, limit)
-    rows = [[row["component"], _key(row), row["name"], row["due"]] for row in page["reminders"]]
-    _print_page(page, as_json, "reminders", ["component", "key", "reminder", "due"], rows)
+    rows = [[row["component"], shown_key(row), row["name"], row["due"]] for row in page["reminders"]]
+    print_page(page, as_json, "reminders", ["component", "key", "reminder", "due"], rows)
 
 
 @click.command()
@@ -345,7 +349,7 @@ async def messages(
          row["failures"], row["error"]]
         for row in page["messages"]
     ]  # fmt: skip
-    _print_page(page, as_json, "messages", ["id", "state", "from", "to", "sent", "failures", "error"], rows)
+    print_page(page, as_json, "messages", ["id", "state", "from", "to", "sent", "failures", "error"], rows)
 
 
 def _warn_of_order(overtaken: list[Document], *, asks: bool) -> None:
