@@ -151,7 +151,8 @@ class Builder:
             await self._prepare(building)
             self._prepared = builds.scan
         count, save_at = builds.keys, time.monotonic() + SAVE_SECONDS
-        while start is not None and (began := time.monotonic()) < save_at:
+        while start is not None and (count == builds.keys or time.monotonic() < save_at):
+            began = time.monotonic()
             try:
                 keys = await self._store.keys(self._name, start, PAGE_KEYS)
                 misfits, has_calls = await self._reindex(builds, keys)
