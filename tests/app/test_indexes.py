@@ -15,7 +15,7 @@ from quorate.app.hosting import asking, builder, finder
 from quorate.app.placement import builds
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.sync import SyncRunning
-from quorate.errors import CallFailed, ConfigError, Indeterminate, InvalidArgument, LimitExceeded, Unsupported
+from quorate.errors import CallFailed, ConfigError, Indeterminate, InvalidArgument, Unsupported
 from quorate.testing import run_app
 
 
@@ -180,7 +180,7 @@ async def test_too_many_rows_refuse_the_commit_whole():
     app, order = program(**{f"index{n}": open_cents for n in range(70)})
     async with run_app(app):
         await order.at("k").put(Record("a", 1))
-        with pytest.raises(LimitExceeded, match="nothing was stored"):
+        with pytest.raises(CallFailed, match="this store takes 126; nothing was stored"):
             await order.at("k").put(Record("a", 2))
         assert await listed(order.index69.find()) == [("k", Record("a", 1))]
 

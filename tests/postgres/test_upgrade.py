@@ -53,7 +53,7 @@ def test_workers_upgrade_once_beside_an_open_transaction_of_an_old_one(postgres,
             pass
 
     asyncio.run(main())
-    assert postgres.sql(f"TABLE {schema}.quorate_version", f"TABLE {schema}.quorate_upgrades").split() == ["1", "1"]
+    assert postgres.sql(f"TABLE {schema}.quorate_version", f"TABLE {schema}.quorate_upgrades").split() == ["1", "1", "2"]
     assert routines(postgres, schema) == routines(postgres, role_of(fresh))
     assert deposit(url, store) == 1
 

@@ -26,6 +26,8 @@ SEARCH_SECONDS: Final = 10.0
 """How long one worker may take for a page, and after how long no further one is tried."""
 READY_SECONDS: Final = 2.0
 """How long a search waits for an index that is not complete. The index of a new app is built within this time."""
+REACH_SECONDS: Final = 5.0
+"""How long it waits for a worker that can answer, as a call does by default."""
 RETRY_SECONDS: Final = 0.1
 
 
@@ -60,8 +62,8 @@ class Asker:
         while True:
             try:
                 return await self._search_once(request, result, began + SEARCH_SECONDS)
-            except (IndexNotReady, Unreachable):  # noqa: PERF203
-                if time.monotonic() >= began + READY_SECONDS:
+            except (IndexNotReady, Unreachable) as error:  # noqa: PERF203
+                if time.monotonic() >= began + (READY_SECONDS if isinstance(error, IndexNotReady) else REACH_SECONDS):
                     raise
                 await self.watcher.change(RETRY_SECONDS)
 
