@@ -143,7 +143,7 @@ class Process:
         self.watcher = TableWatcher(self.client)
         clock = Clock()
         clock.now = self.loop.time
-        runtime = Runtime(app.extensions, self.loop, None, clock, None)
+        runtime = Runtime(app.extensions, self.loop, None, clock, None, None)
         facilities = Facilities(runtime, Tasks(), Deadlines(self.loop), Problems())
         storage = Storage(ClusterStore(self.client), clock, None)
         self.host = Host(app.definitions, facilities, storage, self.watcher, None, lambda definition, component: None)

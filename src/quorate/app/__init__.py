@@ -42,16 +42,21 @@ from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
 from quorate.app.model.headers import headers
+from quorate.app.model.index import Index
 from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.model.retry import Retry
+from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
-from quorate.app.state.store import StateStore
+from quorate.app.state.store import IndexStore, StateStore
 
 __all__ = [
     "App",
     "CallInfo",
     "Component",
     "Feed",
+    "Index",
+    "IndexNotReady",
+    "IndexStore",
     "Proceed",
     "Retry",
     "Run",

@@ -23,6 +23,8 @@ from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware
+from quorate.app.model.index import list_keys
+from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, cast
 from quorate.app.model.resources import Lifespan, Provided
 from quorate.app.model.slots import Declaration
@@ -391,6 +393,13 @@ class App:
     async def broadcast(self, topic: str, value: object) -> int:
         """Send a value to every worker that subscribes to the topic. Returns how many received it. See :meth:`on`."""
         return await self.running.broadcast(topic, value)
+
+    def keys(self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
+        """Return the keys that have a value or map items, by their bytes: ``async for key in app.keys(Order)``.
+
+        No key is activated. A ``prefix`` needs keys of type str or bytes. Raises InvalidArgument.
+        """
+        return list_keys(component, prefix)
 
     async def replace_certificate(self) -> None:
         """Replace the certificate that encrypts the connections of this app. This takes ten seconds, and no call fails.

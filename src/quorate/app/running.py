@@ -22,10 +22,12 @@ from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
 from quorate.app.checkup import watch_declarations, watch_health
+from quorate.app.hosting.asking import Asker
 from quorate.app.hosting.capacity import THREADS
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.indexes import Indexes
 from quorate.app.hosting.janitor import Janitor
 from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
@@ -120,6 +122,7 @@ class Running:
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
         self.vitals: Vitals | None = None
+        self.indexes: Indexes | None = None
         self.membership: Membership | None = None
         self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
@@ -146,7 +149,10 @@ class Running:
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
-            self.runtime = Runtime(self.app.extensions, loop, threads, self.clock, self.caller.reference)
+            self._asker = Asker(self.caller, self.watcher, lambda: self.name)
+            self.runtime = Runtime(
+                self.app.extensions, loop, threads, self.clock, self.caller.reference, self._asker.search
+            )
             stack.callback(
                 self.caller.end,
                 f"the app {self.app.name} does not run in this process any more: call at() again inside `async with "
@@ -220,7 +226,9 @@ class Running:
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
         self.vitals = vitals = Vitals(host, self.store, self.watcher)
-        stack.callback(Maintenance(host, definitions, self.store, vitals).close)
+        self.indexes = indexes = Indexes(definitions, storage.indexers, binding, host, self._asker, guard)
+        stack.callback(indexes.close)
+        stack.callback(Maintenance(host, definitions, self.store, vitals, indexes).close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
@@ -248,9 +256,9 @@ class Running:
             ttl=ttl,
             hand_over=self.caller.hand_over,
             excludes_older=is_external,
-            check=binding.check,
+            check=indexes.join,
         )
-        binding.on_went_back(self.membership.rejoin)
+        binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))

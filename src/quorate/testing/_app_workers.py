@@ -52,6 +52,8 @@ def find_work(running: Running) -> str:
         return "a job"
     if not running.topics.is_idle:
         return "a subscription"
+    if running.indexes is not None and (work := running.indexes.work()):
+        return work
     if host._ending:
         return "a deactivation"
     return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""

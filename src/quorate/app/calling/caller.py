@@ -462,17 +462,17 @@ class Caller:
         return sum(outcome is None for outcome in outcomes)
 
     async def _publish(self, worker: str, topic: str, value: bytes) -> None:
-        await self._ask(
+        await self.ask(
             worker, Publish(0, topic, msgspec.Raw(value), self._extensions.outgoing_headers()), PUBLISH_SECONDS
         )
 
     async def hand_over(self, worker: str, message: HandOver) -> Sequence[int]:
         """Let a worker replace the claims of closed slots. Returns the new epochs, and 0 for each slot that it did not
         take. See :class:`HandOver`."""
-        answer = await self._ask(worker, message, HAND_OVER_SECONDS)
+        answer = await self.ask(worker, message, HAND_OVER_SECONDS)
         return _epochs_decoder.decode(answer.value) if isinstance(answer, Reply) else ()
 
-    async def _ask(self, worker: str, message: Publish | HandOver, seconds: float) -> Message:
+    async def ask(self, worker: str, message: Publish | HandOver | Call, seconds: float) -> Message:
         """Send a message to a worker, and return its answer."""
         peer = self._peers.by_worker.get(worker) or await self._connect(worker)
         answer: Answer = None

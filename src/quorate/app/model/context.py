@@ -76,6 +76,8 @@ class Runtime:
     clock: Clock
     reference: Callable[..., Any]
     """Creates the references that ``at()`` returns."""
+    search: Callable[[Any, Any], Awaitable[Any]]
+    """Sends a request of ``model/search.py`` to a worker, and returns the answer as the given type."""
 
 
 class Context:
