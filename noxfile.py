@@ -1,14 +1,18 @@
-"""Checks on other Pythons and with other versions of the dependencies. `nox -l` lists them.
+"""The stages of .ci/run, and checks on other Pythons and with other versions of the dependencies. `nox -l` lists them.
 
-Arguments after ``--`` go to pytest: ``nox -s tests-3.14 -- tests/ring``. The checks for every change are in .ci/run.
+The stages use the active environment, which needs Quorate and what ``nox -s tools`` installs. The other sessions create
+their own. Arguments after ``--`` go to pytest: ``nox -s tests-3.14 -- tests/ring``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
+import subprocess
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import nox
@@ -21,6 +25,220 @@ TREE = Path(__file__).parent
 PROJECT = nox.project.load_toml(TREE / "pyproject.toml")
 PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
 FREE_THREADED = f"{PYTHONS[-1]}t"
+RELEASES = {
+    "6e297ea": [],
+    "0f045d3": ["msgspec", "cronsim", "cryptography", "pytest"],
+    "fb1f381": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
+}
+"""The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
+SANITIZED = {
+    "": "fuzz store storage",
+    "app": "test_wire.py test_components.py test_call_life.py",
+    "client": "test_hostile_nodes.py test_remote.py test_dropped_clients.py test_background.py",
+    "node": "test_unknown_peers.py test_clients_wire.py test_completions.py test_local_requests.py "
+    "test_client_sessions.py test_snapshots.py test_secret.py",
+    "raft": "test_bad_input.py test_log.py test_memory.py",
+    "recipes": "test_lock.py test_queue.py test_callbacks.py",
+    "ring": "test_ring_value.py test_places.py test_ketama.py test_threads.py",
+}
+"""Tests in which compiled code gets bytes from outside, threads meet, or memory changes its owner. The other tests call
+the same code in the same ways."""
+
+stage = nox.session(venv_backend="none")
+
+
+# The stages of the gate
+
+
+@stage
+def tools(session: nox.Session) -> None:
+    """Install what the stages need into the active environment, except Quorate itself."""
+    extras = PROJECT["project"]["optional-dependencies"]
+    requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
+    requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
+    session.run("python", "-m", "pip", "install", "--no-compile", *requirements)
+
+
+@stage
+def lint(session: nox.Session) -> None:
+    """Check style and formatting."""
+    session.run("ruff", "check", "--no-cache", ".")
+    session.run("ruff", "format", "--no-cache", "--check", ".")
+
+
+@stage
+def types(session: nox.Session) -> None:
+    """Run mypy, and compare the stubs with the installed compiled modules."""
+    session.run("mypy", "--strict")
+    sources = sorted(path.relative_to(TREE / "src") for path in (TREE / "src").rglob("*.pyx"))
+    options = ["--mypy-config-file", TREE / "pyproject.toml", "--allowlist", TREE / ".ci/stubtest-allowlist"]
+    with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
+        modules = [".".join(path.with_suffix("").parts) for path in sources]
+        session.run("python", "-m", "mypy.stubtest", *options, "--ignore-unused-allowlist", *modules)
+
+
+@stage
+def docs(session: nox.Session) -> None:
+    """Build the manual without a warning, and run the examples that the default tests leave out."""
+    with tempfile.TemporaryDirectory() as folder:
+        session.run("python", "-m", "sphinx", "-W", "--keep-going", "-n", "-q", "-b", "html", "docs", folder)
+    run_tests(session, "-m", "slow", "tests/package/test_manual.py")
+
+
+@stage
+def package(session: nox.Session) -> None:
+    """Check the contents of the wheel and the sdist, and use the wheel where there is no compiler."""
+    with tempfile.TemporaryDirectory() as dist, tempfile.TemporaryDirectory() as bare:
+        session.run("python", "-m", "build", "--no-isolation", "--sdist", "--wheel", "--outdir", dist, ".")
+        # The last two need Cython, a recent setuptools and ruff, so the default tests skip them.
+        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces")]
+        session.run("pytest", "-q", "-p", "no:cacheprovider", *files, env={"QUORATE_DIST": dist})
+        session.run("python", "-m", "venv", bare)
+        with session.chdir(bare):  # outside the tree, so that only installed modules can be imported
+            for program, *arguments in (
+                ["pip", "install", "--only-binary", ":all:", *Path(dist).glob("*.whl")],
+                ["python", "-I", TREE / ".ci/use_wheel.py"],
+                ["quorate", "--version"],
+                ["quorate", "ring", "share", "n1", "n2", "n3:2"],
+                ["quorate", "ring", "where", "--nodes", "n1 n2 n3:2", "user:1", "user:2", "--json"],
+            ):
+                session.run(f"{bare}/bin/{program}", *arguments, env={"PATH": f"{bare}/bin", "CC": None, "CXX": None})
+
+
+@stage
+def releases(session: nox.Session) -> None:
+    """Check that the programs, data and interface of each earlier release still work."""
+    with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
+        shutil.copytree(TREE / "tests/releases", folder, dirs_exist_ok=True)
+        Path("compat").symlink_to("6e297ea")  # later releases use the scripts of the first one under this name
+        for release in RELEASES:
+            session.run("sha256sum", "--check", "--strict", "--quiet", f"{release}.sha256")  # the files never change
+            if "SKIPPED" in run_and_report(session, f"{folder}/{release}/check_all", active_python()):
+                session.error(f"checks of release {release} were skipped: install PostgreSQL")
+
+
+@stage
+def upgrades(session: nox.Session) -> None:
+    """Replace the running nodes and workers of each earlier release, one at a time."""
+    for release, script, variants in (
+        ("6e297ea", "check_upgrade.py", [[]]),
+        ("0f045d3", "check_mixed.py", [[]]),
+        ("fb1f381", "check_mixed.py", [[], ["--postgres"]]),
+    ):
+        with installed_release(session, release) as old_python:
+            path = str(TREE / "tests/releases" / release / script)
+            for options in variants:
+                run_and_report(session, "python", path, old_python, active_python(), *options)
+
+
+@stage
+def backends(session: nox.Session) -> None:
+    """Run the tests with real ZooKeeper, etcd, Consul and PostgreSQL servers."""
+    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    run_tests(session, *(session.posargs or ["tests/backends", "tests/postgres"]))
+
+
+@stage
+def sanitize(session: nox.Session) -> None:
+    """Run tests of the compiled code under AddressSanitizer and UndefinedBehaviorSanitizer."""
+    # The runtimes must be the first libraries of the process, and libstdc++ with them: they intercept C++ exceptions.
+    libraries = [output_of("g++", f"-print-file-name=lib{name}.so") for name in ("asan", "ubsan", "stdc++")]
+    environment = {"LD_PRELOAD": " ".join(libraries), "PYTHONMALLOC": "malloc", "QUORATE_HYPOTHESIS": "short"}
+    environment |= {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
+    files = [os.path.join("tests", folder, name) for folder, names in SANITIZED.items() for name in names.split()]
+    with special_build(session, "sanitize"):
+        run_tests(session, *(session.posargs or files), "--durations=8", **environment)
+
+
+# The stages of .ci/nightly
+
+
+@stage
+def slow(session: nox.Session) -> None:
+    """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
+    session.run("python", "-m", "pip", "install", "celery", "basedpyright", "playwright")
+    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
+        run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
+
+
+@stage
+def debug(session: nox.Session) -> None:
+    """Test the debug build, which checks heavy invariants, can reintroduce known bugs, and waits with poll(2)."""
+    with special_build(session, "debug"):
+        run_tests(session, "tests/raft", "tests/testing/test_simulation.py")
+        session.run("python", "-c", "from quorate.node._node import poller_kind; assert poller_kind() == 'poll'")
+        files = [f"tests/node/test_{name}.py" for name in ("cluster", "unknown_peers", "clients_wire")]
+        run_tests(session, *files, "tests/client/test_remote.py")
+
+
+@stage
+def coverage(session: nox.Session) -> None:
+    """Check that coverage.py sees compiled lines. Line tracing is slow, so this builds only the ring."""
+    with special_build(session, "coverage", only="ring"):
+        Path(".coveragerc").write_text("[run]\nplugins = Cython.Coverage\nsource = quorate\n")
+        session.run("coverage", "run", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "tests/ring")
+        report = str(session.run("coverage", "report", "--include", "*.pyx,*.pxi", silent=True))
+        if not re.search(r"\.px[ix] +\d+ +\d+ +[1-9]\d*%", report):
+            session.error(f"coverage.py saw no compiled line:\n{report}")
+
+
+def active_python() -> str:
+    return shutil.which("python") or "python"
+
+
+def output_of(*command: str) -> str:
+    return subprocess.check_output(command, text=True).strip()
+
+
+def run_and_report(session: nox.Session, *command: str) -> str:
+    """Run a command and return its output, which .ci/run shows even if the stage passes."""
+    output = str(session.run(*command, silent=True))
+    print(*(f"gate: {line}" for line in output.splitlines()), sep="\n", flush=True)
+    return output
+
+
+def run_tests(session: nox.Session, *arguments: str, **environment: str) -> None:
+    """Run tests on all cores. pytest-benchmark would warn about xdist, and warnings are errors."""
+    options = ["-q", "--maxfail=10", "-n", "auto", "-p", "no:cacheprovider", "-p", "no:benchmark"]
+    session.run("python", "-m", "pytest", *options, *arguments, env=environment)
+
+
+@contextlib.contextmanager
+def special_build(session: nox.Session, build: str, only: str = "") -> Iterator[None]:
+    """Work in a copy of the tree that is compiled with other flags. ``only`` limits the build to one package."""
+    with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
+        generated = shutil.ignore_patterns(".git", ".venv", ".nox", ".*_cache", "build", "*.so", "__pycache__")
+        shutil.copytree(TREE, folder, ignore=generated, dirs_exist_ok=True)
+        for source in list(Path("src").rglob("*.pyx")):
+            if only and only not in source.parts:
+                source.unlink()
+        session.run("python", "setup.py", "-q", "build_ext", "--inplace", env={"QUORATE_BUILD": build})
+        session.env["PYTHONPATH"] = "src"
+        yield
+
+
+@contextlib.contextmanager
+def installed_release(session: nox.Session, release: str) -> Iterator[str]:
+    """Yield a Python with an earlier release, which is built once for each machine, without optimization."""
+    interface = output_of("python", "-c", "import sysconfig; print(sysconfig.get_config_var('SOABI'))")
+    wheels = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "quorate", f"{release}-{interface}")
+    with tempfile.TemporaryDirectory() as folder:
+        if not list(wheels.glob("*.whl")):
+            repository = os.environ.get("CI_REPOSITORY", TREE)
+            session.run("git", "-C", repository, "archive", "--prefix=source/", "-o", f"{folder}/source.tar", release)
+            session.run("tar", "-xf", f"{folder}/source.tar", "-C", folder)
+            setup = Path(folder, "source/setup.py")
+            setup.write_text(re.sub(r'"-O3", "-g[01]"', '"-O0", "-g0"', setup.read_text()))
+            options = ["--no-deps", "--no-build-isolation", "--wheel-dir", wheels]
+            session.run("python", "-m", "pip", "wheel", *options, setup.parent)
+        session.run("python", "-m", "venv", "--without-pip", f"{folder}/env")
+        python = f"{folder}/env/bin/python"
+        session.run("python", "-m", "pip", "--python", python, "install", *wheels.glob("*.whl"), *RELEASES[release])
+        yield python
+
+
+# Other Pythons, dependencies and ways to install
 
 
 def pytest_command(session: nox.Session) -> list[str]:

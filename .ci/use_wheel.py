@@ -1,6 +1,6 @@
 """Uses the installed package where nothing but it and its dependencies is: no compiler, no sources.
 
-Called by .ci/run as ``python -I .ci/use_wheel.py`` from an environment that has only the wheel.
+Called by the nox session `package` as ``python -I .ci/use_wheel.py`` from an environment that has only the wheel.
 """
 
 import importlib

@@ -15,16 +15,14 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 95
+    container: debian:bookworm # the gate takes its servers from Debian's packages
+    timeout-minutes: 90
     steps:
+      - run: apt-get update && apt-get install -y git procps && git config --global safe.directory '*'
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the gate builds earlier releases
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - run: sudo apt-get update && sudo apt-get install -y clang libclang-rt-dev postgresql pgbouncer
       - run: .ci/run
 
   nox:

@@ -5,7 +5,8 @@
 
 Tests take the fixtures in conftest.py. The servers come from Debian's packages and Maven Central, through their
 ordinary clients. They are stored in ~/.cache/quorate/servers, or in the directory QUORATE_SERVERS. Nothing is installed
-on the system. Debian has no etcd-3.6 or consul-1.22: name their programs in QUORATE_ETCD and QUORATE_CONSUL.
+on the system. To test a newer etcd or Consul than Debian has, name its program in QUORATE_ETCD or QUORATE_CONSUL. The
+tests then use it in place of Debian's, under the name etcd-3.6 or consul-1.22, which also stand for later versions.
 
 Clusters listen only on loopback, at ports that the system picks, with their data in a temporary directory. This file
 does not import Quorate.
@@ -17,6 +18,7 @@ import argparse
 import contextlib
 import ctypes
 import fcntl
+import hashlib
 import http.client
 import json
 import os
@@ -116,12 +118,15 @@ def _maven(folder: Path, group: str, artifact: str, version: str) -> None:
     _run(["mvn", "-B", "-q", "dependency:copy-dependencies", f"-DoutputDirectory={folder}/lib"], folder)
 
 
-def _link_program(folder: Path, variable: str, name: str) -> None:
-    """Use a server that the user has installed."""
-    program = shutil.which(os.environ.get(variable, ""))
-    if program is None:
-        raise Unavailable(f"no package has this version: set {variable} to the path of its program {name}")
-    (folder / name).symlink_to(Path(program).resolve())
+def _named_program(variable: str) -> Path:
+    """Return the program of a server that the user has installed."""
+    name = os.environ.get(variable)
+    if not name:
+        raise Unavailable(f"no package has this version: set {variable} to the path of its program")
+    program = shutil.which(name)
+    if program is None:  # not Unavailable, because a mistyped path must not skip the tests
+        raise FileNotFoundError(f"{variable}={name!r} is not a program: set it to the path of the server")
+    return Path(program).resolve()
 
 
 # The services
@@ -242,7 +247,9 @@ class Etcd(Service):
             for program in ("etcd", "etcdutl"):
                 (folder / program).symlink_to(f"usr/bin/{program}")
         else:
-            _link_program(folder, "QUORATE_ETCD", "etcd")
+            etcd = _named_program("QUORATE_ETCD")
+            (folder / "etcd").symlink_to(etcd)
+            (folder / "etcdutl").symlink_to(etcd.with_name("etcdutl"))
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
@@ -306,7 +313,7 @@ class Consul(Service):
             _debian(folder, "bullseye", "consul")
             (folder / "consul").symlink_to("usr/bin/consul")
         else:
-            _link_program(folder, "QUORATE_CONSUL", "consul")
+            (folder / "consul").symlink_to(_named_program("QUORATE_CONSUL"))
 
     def command(self, member: Member, home: Path) -> Sequence[str]:
         cluster = member.cluster
@@ -361,9 +368,11 @@ SERVICES: Mapping[str, Service] = {
     "consul-1.8": Consul("1.8"),
     "consul-1.22": Consul("1.22"),
 }
-PACKAGED = [name for name in SERVICES if name not in ("etcd-3.6", "consul-1.22")]
-CONSUL = os.environ.get("QUORATE_TEST_CONSUL", "consul-1.8")
-"""The server for tests of Consul. The default is the one that Debian has."""
+NAMED = {"etcd-3.6": "QUORATE_ETCD", "consul-1.22": "QUORATE_CONSUL"}
+"""The servers that the user installs, and the variables that name their programs."""
+PACKAGED = [name for name in SERVICES if name not in NAMED]
+ETCD = "etcd-3.6" if os.environ.get("QUORATE_ETCD") else "etcd-3.5"
+CONSUL = "consul-1.22" if os.environ.get("QUORATE_CONSUL") else "consul-1.8"
 
 
 def prepare(name: str) -> Path:
@@ -376,6 +385,8 @@ def prepare(name: str) -> Path:
         if shutil.which(program) is None:
             raise Unavailable(f"{name} needs {program}, which is not on PATH")
     home = cache() / name
+    if name in NAMED:  # one directory for each program, so that an earlier choice is never used again by mistake
+        home = cache() / f"{name}-{hashlib.sha256(bytes(_named_program(NAMED[name]))).hexdigest()[:8]}"
     if home.exists():
         return home
     home.parent.mkdir(parents=True, exist_ok=True)
@@ -394,7 +405,7 @@ def prepare(name: str) -> Path:
 
 def prepared(name: str) -> Path:
     """Return the directory of a prepared server. Raise Unavailable with the command to run if there is none."""
-    if not (cache() / name).exists():
+    if name not in NAMED and not (cache() / name).exists():
         raise Unavailable(f"{name} is not prepared: run `python tests/backends/servers.py prepare {name}`")
     return prepare(name)
 

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 
 import pytest
 
-from backends.servers import CONSUL, Cluster, Member, Unavailable
+from backends.servers import CONSUL, ETCD, Cluster, Member, Unavailable
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.5", CONSUL)
+SERVICES = ("zookeeper-3.8", ETCD, CONSUL)
 SETUPS = ("plain", "proxy", "prefix-user", "proxy-user", "read-only", "foreign-keys")
 SETTINGS = {
     "consul-1.8": {"session_ttl_min": "1s"},

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import quorate
-from backends.servers import CONSUL, Cluster, Tls, Unavailable
+from backends.servers import CONSUL, ETCD, Cluster, Tls, Unavailable
 from quorate.errors import AccessDenied, ConfigError, NoQuorum
 
 TOKEN = "6f1e4a3c-9d0b-4c0e-8f53-0a4f7f3d2b11"
@@ -33,7 +33,7 @@ def with_options(cluster: Cluster, credentials: str = "", **options: Any) -> str
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Cluster]:
     """A cluster with TLS, a root user, and a user who may only use `app/`."""
-    cluster = start("etcd-3.5", tls=True)
+    cluster = start(ETCD, tls=True)
     assert cluster.tls is not None
     context = cluster.tls.context()
 

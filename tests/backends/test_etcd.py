@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 import quorate
+from backends.servers import ETCD
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.wire import Connection
@@ -14,8 +15,6 @@ from quorate.backends.reply import failed
 from quorate.errors import AccessDenied, Compacted, LockLost, Rejected
 from quorate.testing.torture.proxy import CLIENT, Network
 from recipes.waiting import until
-
-ETCD = "etcd-3.5"
 
 
 def connect(url):

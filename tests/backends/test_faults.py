@@ -13,14 +13,14 @@ import pytest
 
 import quorate
 from backends.endings import end_zookeeper_session
-from backends.servers import CONSUL, Cluster, Unavailable
+from backends.servers import CONSUL, ETCD, Cluster, Unavailable
 from backends.torture import Servers, run
 from quorate.backends.consul.names import id_of
 from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", "etcd-3.5", CONSUL)
+SERVICES = ("zookeeper-3.8", ETCD, CONSUL)
 SETTINGS = {"zookeeper-3.8": {"syncLimit": 15}}
 """ZooKeeper's followers leave a silent leader after 3 s, before the lease of a lock ends."""
 LEASE = 2.0

@@ -8,12 +8,12 @@ from collections.abc import Callable
 import pytest
 
 import quorate
-from backends.servers import CONSUL, Cluster
+from backends.servers import CONSUL, ETCD, Cluster
 from backends.setups import put_directly
 from quorate.errors import ConfigError, LimitExceeded, NoQuorum
 from recipes.waiting import until
 
-SERVICES = ("etcd-3.5", CONSUL)
+SERVICES = (ETCD, CONSUL)
 
 
 @pytest.fixture(params=SERVICES)
@@ -55,7 +55,7 @@ def test_unreachable_server_error_has_the_reason(service: str) -> None:
 
 @pytest.mark.parametrize("service", ["etcd", "consul"])
 def test_server_with_another_protocol_is_reported(service: str, shared_cluster: Callable[[str], Cluster]) -> None:
-    other = shared_cluster({"etcd": CONSUL, "consul": "etcd-3.5"}[service])
+    other = shared_cluster({"etcd": CONSUL, "consul": ETCD}[service])
     with quorate.connect(f"{service}://{other.members[0].address}/?timeout=1") as client:
 
         def error_of_put() -> str:

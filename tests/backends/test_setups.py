@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 import quorate
-from backends.servers import CONSUL
+from backends.servers import CONSUL, ETCD
 from backends.setups import PATIENCE, SERVICES, SETUPS, cluster_of, delete_directly
 from quorate.backends.client_session import ServiceSession
 from quorate.client.flow import run
@@ -207,7 +207,7 @@ def test_delete_range_beyond_one_transaction(service_url):
     [
         ("zookeeper-3.8", 3000),  # more than one page
         pytest.param("zookeeper-3.8", 20_000, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
-        ("etcd-3.5", 20_000),
+        (ETCD, 20_000),
         (CONSUL, 20_000),
     ],
 )
@@ -233,7 +233,7 @@ def test_many_keys(deployments, service, count):
     ("service", "settings"),
     [
         ("zookeeper-3.8", {"minSessionTimeout": 15_000}),
-        pytest.param("etcd-3.5", {"election-timeout": 8000}, marks=pytest.mark.slow),
+        pytest.param(ETCD, {"election-timeout": 8000}, marks=pytest.mark.slow),
         (CONSUL, {"session_ttl_min": "15s"}),
     ],
 )
