@@ -19,10 +19,8 @@ PAGES = {
 README = PAGES["README.md"]
 PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", "/backup": "{shared}/backup"}
 """Directories in the pages, and their replacements in the test."""
-LONG = {
-    f"docs/{name}.md"
-    for name in ("guide/components", "guide/production", "reference/command", "reference/services", "reference/testing")
-}
+LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "tutorial")}
+LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testing")}
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
 EXAMPLES = [
     pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
