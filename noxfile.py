@@ -36,7 +36,7 @@ SANITIZED = {
     "app": "test_wire.py test_components.py test_call_life.py",
     "client": "test_hostile_nodes.py test_remote.py test_dropped_clients.py test_background.py",
     "node": "test_unknown_peers.py test_clients_wire.py test_completions.py test_local_requests.py "
-    "test_client_sessions.py test_snapshots.py test_secret.py",
+    "test_client_sessions.py test_client_session_rules.py test_snapshots.py test_secret.py",
     "raft": "test_bad_input.py test_log.py test_memory.py",
     "recipes": "test_lock.py test_queue.py test_callbacks.py",
     "ring": "test_ring_value.py test_places.py test_ketama.py test_threads.py",
@@ -73,7 +73,7 @@ def types(session: nox.Session) -> None:
     sources = sorted(path.relative_to(TREE / "src") for path in (TREE / "src").rglob("*.pyx"))
     options = ["--mypy-config-file", TREE / "pyproject.toml", "--allowlist", TREE / ".ci/stubtest-allowlist"]
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
-        modules = [".".join(path.with_suffix("").parts) for path in sources]
+        modules = [".".join(path.with_suffix("").parts) for path in sources if path.stem != "_session_rig"]
         session.run("python", "-m", "mypy.stubtest", *options, "--ignore-unused-allowlist", *modules)
 
 
@@ -147,6 +147,7 @@ def sanitize(session: nox.Session) -> None:
     environment |= {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
     files = [os.path.join("tests", folder, name) for folder, names in SANITIZED.items() for name in names.split()]
     with special_build(session, "sanitize"):
+        session.run("python", "-c", "import quorate.testing._session_rig", env=environment)  # or its tests would skip
         run_tests(session, *(session.posargs or files), "--durations=8", **environment)
 
 

@@ -73,6 +73,8 @@ BUILDS = {
 }
 CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
+FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]
+"""Modules that only our own tests use. A release build leaves them out."""
 
 build = os.environ.get("QUORATE_BUILD", "release")
 if build not in BUILDS:
@@ -106,6 +108,7 @@ def extensions() -> list[Extension]:
     gc.set_threshold(1_000_000)  # syntax trees are large and live long; collecting often only costs time
     modules = cythonize(
         [Extension("*", ["src/quorate/**/*.pyx"], include_dirs=["csrc", "src"])],
+        exclude=FOR_TESTS if build == "release" else [],
         build_dir=None if build == "coverage" else f"build/cython-{'release' if build == 'dev' else build}",
         include_path=["src"],
         compiler_directives={

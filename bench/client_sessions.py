@@ -1,6 +1,9 @@
-"""Puts through one session, without the public client."""
+"""Durable puts through one session, without the public client. The same as `python bench/cluster.py --session`."""
 
-from coordination.client_sessions import main
+import sys
+
+from coordination.cluster import main
 
 if __name__ == "__main__":
+    sys.argv.append("--session")
     main()

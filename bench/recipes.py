@@ -1,6 +1,6 @@
 """Uncontended locks and hand-overs."""
 
-from coordination.recipes import main
+from coordination.selections import locks as main
 
 if __name__ == "__main__":
     main()

@@ -10,17 +10,44 @@ outstanding, as a single client would, and once with eight, as in a busy node, w
 from __future__ import annotations
 
 import argparse
+import functools
+import importlib.util
+import shutil
 import statistics
+import subprocess
+import sys
+import sysconfig
 import tempfile
 import time
 from pathlib import Path
+from types import ModuleType
 
 from common.output import machine
+from common.processes import BENCH
 from quorate.storage import DataDirectory, Log, Storage, replay
-from quorate.storage._storage import drive, plain
 
 BATCHES = [(1, 128, 300), (16, 128, 300), (64, 128, 200), (256, 128, 150), (1024, 128, 100), (4, 16384, 200)]
 """Entries in a batch, bytes of an entry, batches in a round."""
+
+
+@functools.cache
+def log_load() -> ModuleType:
+    """Compile log_load.pyx and import it. The installed Quorate must have been built from this tree."""
+    sources, kernels = BENCH.parent / "src", BENCH.parent / "csrc"
+    with tempfile.TemporaryDirectory() as folder:
+        source = shutil.copy(Path(__file__).with_name("log_load.pyx"), folder)
+        subprocess.run([sys.executable, "-m", "cython", "-3", "--cplus", "-I", sources, source], check=True)
+        includes = [f"-I{path}" for path in (sysconfig.get_path("include"), sources, kernels)]
+        for command in (
+            ["cc", "-O3", "-fPIC", "-c", kernels / "buffer.c"],
+            ["c++", "-O3", "-fPIC", "-shared", *includes, "log_load.cpp", "buffer.o", "-o", "log_load.so"],
+        ):
+            subprocess.run(list(map(str, command)), cwd=folder, check=True)
+        spec = importlib.util.spec_from_file_location("log_load", f"{folder}/log_load.so")
+        assert spec is not None and spec.loader is not None  # noqa: PT018
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module
 
 
 def microseconds(seconds: list[float], quantile: float) -> float:
@@ -45,9 +72,9 @@ def measure_append(path: Path, rounds: int, sync: bool) -> None:
                 directory = DataDirectory(f"{folder}/d")
                 log = Log(directory, sync=False)
             for number in range(rounds + 1):
-                times, took = plain(f"{folder}/plain", batches=batches, size=count * size, sync=sync)
-                one, took_one = drive(log, batches=batches, count=count, size=size)
-                _, took_eight = drive(log, batches=batches, count=count, size=size, window=8)
+                times, took = log_load().plain(f"{folder}/plain", batches=batches, size=count * size, sync=sync)
+                one, took_one = log_load().drive(log, batches=batches, count=count, size=size)
+                _, took_eight = log_load().drive(log, batches=batches, count=count, size=size, window=8)
                 if number:  # the first round warms up
                     plain_times += times
                     log_times += one
@@ -73,7 +100,7 @@ def measure_replay(path: Path) -> None:
     with tempfile.TemporaryDirectory(dir=path) as folder:
         count = 1_000_000
         with Storage(f"{folder}/d", node=1) as storage:
-            drive(storage.log, batches=count // 1000, count=1000, size=120, window=8)
+            log_load().drive(storage.log, batches=count // 1000, count=1000, size=120, window=8)
         start = time.perf_counter()
         replayed = replay(f"{folder}/d/log")
         took = time.perf_counter() - start

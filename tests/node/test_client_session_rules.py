@@ -15,7 +15,9 @@ from quorate.engine._engine import ClientSession
 from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, NotHappened, SessionLost
 from quorate.store import Store, commands
 from quorate.store.views import Limit, Result, ResultFlag, SessionEnd, Status
-from quorate.testing._session_rig import Came, SessionRig
+
+rig = pytest.importorskip("quorate.testing._session_rig", reason="not in release builds; `nox -s sanitize` runs this")
+Came, SessionRig = rig.Came, rig.SessionRig
 
 PROVEN = {"no_leader", "not_leader", "overloaded", "transferring", "stalled", "replaced", "refused"}
 PROPOSE, RENEW = 1, 6

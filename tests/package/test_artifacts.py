@@ -48,8 +48,8 @@ def metadata(wheel: dict[str, bytes]) -> Message:
 def test_wheel_has_every_compiled_module_and_its_stub(wheel: dict[str, bytes]) -> None:
     for source in (TREE / "src").rglob("*.pyx"):
         stem = source.relative_to(TREE / "src").with_suffix("").as_posix()
-        assert [name for name in wheel if name.startswith(f"{stem}.") and name.endswith(".so")], stem
-        assert f"{stem}.pyi" in wheel
+        suffixes = sorted(PurePosixPath(name).suffix for name in wheel if name.startswith(f"{stem}."))
+        assert suffixes == ([] if source.stem == "_session_rig" else [".pyi", ".so"]), stem
 
 
 def test_wheel_has_every_python_module(wheel: dict[str, bytes]) -> None:

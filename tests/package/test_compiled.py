@@ -15,7 +15,7 @@ import pytest
 import quorate
 
 TREE = Path(__file__).parents[2]
-SOURCES = sorted((TREE / "src" / "quorate").rglob("*.pyx"))
+SOURCES = sorted(path for path in (TREE / "src/quorate").rglob("*.pyx") if path.stem != "_session_rig")  # not released
 NAMES = [".".join(path.relative_to(TREE / "src").with_suffix("").parts) for path in SOURCES]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -73,10 +74,24 @@ def test_readme_marks_the_commands_that_the_gate_runs() -> None:
         assert re.search(rf"^<!-- command: {mark} -->\n```sh\n.+?\n```$", README, re.M | re.S), mark
 
 
-def test_figures_of_the_readme_are_in_bench_results() -> None:
-    measured = (TREE / "bench/results/peers.md").read_text(encoding="utf-8")
-    measured += (TREE / "bench/results/gil.md").read_text(encoding="utf-8")
+def test_figures_are_those_of_bench_results() -> None:
+    for page, update in runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"].items():
+        assert update(PAGES[page]) == PAGES[page], "run `python bench/figures.py --only`"
+    measured = "".join(path.read_text(encoding="utf-8") for path in (TREE / "bench/results").glob("*.md"))
     table = re.search(r"<!-- figures: .*? -->\n(.*?)\n\n", README, re.S)
     assert table
     for figure in re.findall(r"\d[\d,.]* (?:µs|ms|s)\b", table[1]):
         assert figure in measured, f"{figure} is not in bench/results"
+
+
+def test_stale_figures_are_replaced() -> None:
+    updates = runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"]
+    for page, row in (("README.md", "durable put"), ("docs/benchmarks.md", "Quorate, over sockets")):
+        stale, count = re.subn(rf"^(\| {row} \| )[\d,.]+", r"\g<1>0", PAGES[page], flags=re.M)
+        assert count
+        assert updates[page](stale) == PAGES[page]
+
+
+def test_no_page_depends_on_an_include() -> None:
+    """A repository browser shows nothing for the directive."""
+    assert [page for page, text in PAGES.items() if "```{include}" in text] == []

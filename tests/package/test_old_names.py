@@ -22,7 +22,6 @@ OLD_NAMES = {
     "quorate.ring._placed": "Placed",
     "quorate.ring._places": "Maglev",
     "quorate.ring._slots": "SlotMap",
-    "quorate.storage._bench": "drive",
     "quorate.storage._io": "Faults",
     "quorate.storage._log": "Log",
     "quorate.storage._replay": "Replayed",

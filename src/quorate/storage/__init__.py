@@ -27,4 +27,4 @@ __all__ = [
     "replay",
 ]
 
-keep_old_names(__name__, _storage, "_bench", "_io", "_log", "_replay", "_snapshot")
+keep_old_names(__name__, _storage, "_io", "_log", "_replay", "_snapshot")

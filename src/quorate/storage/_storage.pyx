@@ -31,4 +31,3 @@ include "replay.pxi"    # reading the segments at the start
 include "log.pxi"       # the Python class for a log; opening and repairing one
 include "chunks.pxi"    # snapshot files, written and read in chunks
 include "snapshot.pxi"  # the Python classes for snapshots
-include "bench.pxi"     # measurements of the log and of the disk

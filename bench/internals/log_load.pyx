@@ -1,7 +1,28 @@
-"""Measurements for ``bench/`` and ``quorate bench``: a load on the log, and a plain loop on the disk to compare it with.
+# distutils: language = c++
+"""A load on the log, and a plain loop on the disk to compare it with. storage.py compiles this file.
 
 Both run without the GIL, so that they measure nothing but log and disk.
 """
+
+import os
+
+from libc.stdint cimport uint64_t
+from libc.stdlib cimport calloc, free
+from libc.string cimport memset
+from libcpp.vector cimport vector
+
+from quorate._csrc cimport buffer, buffer_new, buffer_release, entry
+from quorate._posix cimport *
+from quorate.storage._storage cimport *
+
+from quorate.errors import StorageError
+
+
+cdef int check(int result, str action, str path) except -1:
+    if result < 0:
+        raise OSError(-result, f"{action} failed: {os.strerror(-result)}", path)
+    return result
+
 
 cdef double now() noexcept nogil:
     cdef timespec current

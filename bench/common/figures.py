@@ -1,0 +1,132 @@
+"""Measure all figures in one run, and copy the main ones into the manual and the README: `python bench/figures.py`.
+
+Each result is a Markdown file in bench/results. The whole run takes about an hour and needs an idle machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+TREE = Path(__file__).resolve().parents[2]
+RESULTS = TREE / "bench/results"
+
+FIGURES = {
+    "peers": ["bench/peers/run.py"],
+    "peers-delayed": [
+        "bench/peers/run.py --round-trip 1 --peers quorate-embedded quorate etcd consul redis --out bench/results"
+    ],
+    "peers-large": [
+        "bench/peers/run.py --peers quorate etcd zookeeper --rows put-10k put-100k put-1m contend-512 --no-floor"
+    ],
+    "through": ["bench/peers/through.py --members 1 --rounds 100"],
+    "gil": ["bench/gil.py --out bench/results"],
+    "growth": ["bench/growth.py --out bench/results"],
+    "ring-peers": ["bench/peers/ring.py"],
+    "components": ["bench/app.py", "bench/app.py --distance 0.06"],
+    "stored-state": ["bench/peers/components.py --rounds 9"],
+    "postgres": ["bench/app_stores.py --rounds 9 --keys 5000000"],
+    "overload": ["bench/overload.py --plot bench/results/overload.svg"],
+    "delivery": ["bench/delivery.py"],
+    "cluster": [
+        f"bench/{name}.py"
+        for name in ("cluster", "clients", "recipes", "services", "queues", "sessions", "tls", "greedy", "backup")
+    ],
+    "parts": [
+        "-m pytest -q bench/test_raft.py --benchmark-only --benchmark-columns=median",
+        "-m pytest -q bench/test_placement.py -k lookup --benchmark-only --benchmark-columns=median",
+        *(f"bench/{name}.py" for name in ("live_ring", "raft_invariants", "storage", "store")),
+    ],
+}
+"""The arguments of Python for each file in bench/results."""
+WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
+
+TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
+COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+) -->\n)(?:\|.*\n)*", re.M)
+README_COLUMNS = ["Quorate, over sockets", "etcd", "ZooKeeper", "Redis, one server", "PySyncObj, tuned for one"]
+README_ROWS = {
+    "durable put": "one put at a time, p50 / p99",
+    "acquire and release a lock": "acquire + release, p50 / p99",
+    "hand a lock to the next of 8 waiters": "hand-over, 8",
+    "leader killed → next put": "leader killed → next put",
+    "lock holder killed → next holder": "lock holder killed → next holder",
+}
+"""The rows of the README's table, and their columns in peers.md. BACKGROUND is a row in both."""
+BACKGROUND = "background_release"
+TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
+
+
+def measure(name: str, restate: str | None) -> None:
+    """Run the commands of one result. A command that fails leaves the previous result in place."""
+    sections = []
+    for arguments in FIGURES[name]:
+        print(f"python {arguments}", file=sys.stderr, flush=True)
+        extra = ["--restate", restate] if restate and name == "stored-state" else []
+        command = [sys.executable, *shlex.split(arguments), *extra]
+        output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+        body = f"```text\n{output}\n```" if arguments.startswith("-m pytest") else output
+        sections.append(f"## `python {arguments}`\n\n{body}\n")
+    if name not in WRITE_THEIR_FILE:
+        (RESULTS / f"{name}.md").write_text("\n".join(sections), encoding="utf-8")
+
+
+def tables(file: str) -> list[str]:
+    return TABLE.findall((RESULTS / file).read_text(encoding="utf-8"))
+
+
+def cells(line: str) -> list[str]:
+    return [cell.strip() for cell in line.strip().strip("|").split("|")]
+
+
+def with_current_tables(page: str) -> str:
+    """Replace the table after each marker ``<!-- table N of bench/results/FILE -->``."""
+    return COPY.sub(lambda match: match[1] + tables(match[3])[int(match[2]) - 1], page)
+
+
+def with_current_times(readme: str) -> str:
+    """Replace the times in the README's comparison with those of peers.md."""
+    measured: dict[tuple[str, str], str] = {}
+    for table in tables("peers.md"):
+        head, _, *rows = map(cells, table.splitlines())
+        system = ""
+        for row in rows:
+            is_variant = BACKGROUND in row[0]
+            system = system if is_variant else row[0]
+            for column, cell in zip(head, row, strict=True):
+                if time := TIME.match(cell):
+                    measured[system, BACKGROUND if is_variant else column] = time[0]
+    lines = readme.split("\n")
+    for number, line in enumerate(lines):
+        label, *old = cells(line)
+        source = BACKGROUND if BACKGROUND in label else README_ROWS.get(label)
+        if source and line.startswith("|"):
+            new = [
+                TIME.sub(measured.get((system, source), "not measured"), cell, count=1)
+                for system, cell in zip(README_COLUMNS, old, strict=True)
+            ]
+            lines[number] = f"| {' | '.join([label, *new])} |"
+    return "\n".join(lines)
+
+
+PAGES = {"docs/benchmarks.md": with_current_tables, "README.md": with_current_times}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
+    parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
+    options = parser.parse_args()
+    failed = []
+    for name in FIGURES if options.only is None else options.only:
+        try:
+            measure(name, options.restate)
+        except subprocess.CalledProcessError:  # noqa: PERF203
+            failed.append(name)
+    for page, update in PAGES.items():
+        (TREE / page).write_text(update((TREE / page).read_text(encoding="utf-8")), encoding="utf-8")
+    if failed:
+        raise SystemExit(f"some figures were not measured: see above, and repeat them with --only {' '.join(failed)}")
