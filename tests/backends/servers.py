@@ -8,16 +8,15 @@ ordinary clients. They are stored in ~/.cache/quorate/servers, or in the directo
 on the system. To test a newer etcd or Consul than Debian has, name its program in QUORATE_ETCD or QUORATE_CONSUL. The
 tests then use it in place of Debian's, under the name etcd-3.6 or consul-1.22, which also stand for later versions.
 
-Clusters listen only on loopback, at ports that the system picks, with their data in a temporary directory. This file
-does not import Quorate.
+Clusters listen only on loopback, at ports that the system picks, with their data in a temporary directory.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import ctypes
 import fcntl
+import functools
 import hashlib
 import http.client
 import json
@@ -36,11 +35,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from quorate.engine.parent import die_with_parent
+
 PATIENCE = 60.0
 """Seconds to wait for a cluster. A busy machine needs several for three Java processes."""
-PR_SET_PDEATHSIG = 1
-
-_libc = ctypes.CDLL(None)
 
 
 class Unavailable(Exception):
@@ -446,11 +444,6 @@ class Tls:
         return context
 
 
-def _end_with_parent() -> None:
-    """Run in the new process: let the system kill it when the tests die."""
-    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-
-
 class Member:
     """One server process of a cluster. Signals are sent only to its process id."""
 
@@ -483,7 +476,7 @@ class Member:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # Ctrl-C interrupts only the tests, and they end it
-                preexec_fn=_end_with_parent,
+                preexec_fn=functools.partial(die_with_parent, os.getpid()),
             )
 
     def kill(self) -> None:

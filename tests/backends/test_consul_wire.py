@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate.backends.consul.wire import Agents, Connection
+from quorate.backends.consul.wire import AgentConnection, Agents
 from quorate.errors import ConnectionLost
 
 
@@ -17,7 +17,7 @@ def nothing() -> None:
 
 def test_interrupt_before_a_request_is_sent_is_not_lost():
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        connection = Connection(Agents((silent.getsockname(),), None, None, nothing, nothing), leaves=False)
+        connection = AgentConnection(Agents((silent.getsockname(),), None, None, nothing, nothing), leaves=False)
         connection.interrupt()
         with pytest.raises(ConnectionLost, match="interrupted"):
             connection.ask("GET", "/v1/kv/?recurse&wait=60s&index=1", timeout=5)
@@ -25,7 +25,7 @@ def test_interrupt_before_a_request_is_sent_is_not_lost():
 
 def test_interrupt_ends_the_wait_for_an_answer():
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        connection = Connection(Agents((silent.getsockname(),), None, None, nothing, nothing), leaves=False)
+        connection = AgentConnection(Agents((silent.getsockname(),), None, None, nothing, nothing), leaves=False)
 
         def interrupt() -> None:
             accepted, _ = silent.accept()

@@ -10,7 +10,7 @@ import quorate
 from backends.servers import ETCD
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
 from quorate.backends.etcd.members import Members
-from quorate.backends.etcd.wire import Connection
+from quorate.backends.etcd.wire import MemberConnection
 from quorate.backends.reply import failed
 from quorate.errors import AccessDenied, Compacted, LockLost, Rejected
 from quorate.testing.torture.proxy import CLIENT, Network
@@ -85,12 +85,12 @@ def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):
 
 def test_status_that_only_root_may_read_is_not_needed(deployments, monkeypatch):
     """etcd#21466. The test server allows the request, so the refusal is injected."""
-    real = Connection.ask
+    real = MemberConnection.ask
 
     def refuse_status(self, method, request):
         return failed(AccessDenied("permission denied")) if "Status" in method else real(self, method, request)
 
-    monkeypatch.setattr(Connection, "ask", refuse_status)
+    monkeypatch.setattr(MemberConnection, "ask", refuse_status)
     with connect(deployments.new(ETCD, "prefix-user").url) as client, client.lock("x"):
         assert client.status()["version"] == ""
 

@@ -6,7 +6,7 @@ import json
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -15,6 +15,7 @@ import quorate
 from backends.endings import end_zookeeper_session
 from backends.servers import CONSUL, ETCD, Cluster, Unavailable
 from backends.torture import Servers, run
+from polling import until
 from quorate.backends.consul.names import id_of
 from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
@@ -25,15 +26,6 @@ SETTINGS = {"zookeeper-3.8": {"syncLimit": 15}}
 """ZooKeeper's followers leave a silent leader after 3 s, before the lease of a lock ends."""
 LEASE = 2.0
 PATIENCE = 30.0
-
-
-def until(holds: Callable[[], Any], seconds: float = PATIENCE) -> Any:
-    """Wait until the result of a function is true, and return it."""
-    end = time.monotonic() + seconds
-    while not (result := holds()):
-        assert time.monotonic() < end, "the condition did not become true in time"
-        time.sleep(0.02)
-    return result
 
 
 # Three Java processes cost more than a plain run should.

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorate.backends.etcd.http2 import Connection, Status
+from quorate.backends.etcd.http2 import Http2Connection, Status
 
 config = pytest.importorskip("h2.config")
 from h2 import events  # noqa: E402
@@ -95,7 +95,7 @@ class Client:
 
     def __init__(self, port: int) -> None:
         self.broke: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self.connection = Connection("127.0.0.1", port, None, [(b"hasleader", b"true")], self.broke.put)
+        self.connection = Http2Connection("127.0.0.1", port, None, [(b"hasleader", b"true")], self.broke.put)
 
     def ask(self, message: bytes) -> queue.SimpleQueue[Any]:
         answers: queue.SimpleQueue[Any] = queue.SimpleQueue()

@@ -7,11 +7,11 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
+from polling import until
 
 RUN = Path(__file__).parents[2] / "bench" / "peers" / "run.py"
 pytestmark = [
@@ -70,13 +70,6 @@ def parent(process: Path) -> int:
 
 def children(process: int) -> set[int]:
     return {int(child.name) for child in Path("/proc").glob("[0-9]*") if parent(child) == process}
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_missing_programs_are_named_with_an_install_command(tmp_path):

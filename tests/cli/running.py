@@ -17,13 +17,13 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
 from click.testing import CliRunner, Result
 
+from polling import until as until
 from quorate.cli import main
 
 QUORATE = [sys.executable, "-m", "quorate"]
@@ -125,15 +125,6 @@ class Command:
         self.process.wait()
         for thread in self._threads:
             thread.join(PATIENCE)
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    """Wait until a condition returns a true value, and return that value."""
-    deadline = time.monotonic() + PATIENCE
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.02)
-    return result
 
 
 def is_alive(process: int) -> bool:

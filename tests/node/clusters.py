@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import socket
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from polling import until as until
 from quorate.config import RaftConfig
 from quorate.node.node import NativeNode
 from quorate.storage import Faults
@@ -86,17 +86,6 @@ class Cluster:
             return None
 
         return until(agreed, timeout)
-
-
-def until(condition: Callable[[], T | None], timeout: float = 60.0) -> T:
-    """Wait until a condition returns a true value, and return that value."""
-    deadline = time.monotonic() + timeout
-    while True:
-        result = condition()
-        if result:
-            return result
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.005)
 
 
 def closed(connection: socket.socket) -> bool:

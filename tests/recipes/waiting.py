@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from backends.endings import end_from_outside
+from polling import until as until
 from quorate.client.flow import run
 from quorate.client.outcomes import checked
 from quorate.recipes.options import PermitOptions, permit_options
@@ -31,15 +31,6 @@ class AtOnce:
 
 
 AT_ONCE = AtOnce()
-
-
-def until(condition: Callable[[], Any], seconds: float = 20.0) -> Any:
-    """Wait until a condition returns a true value, and return that value."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.002)
-    return result
 
 
 class ThreadCall(threading.Thread):

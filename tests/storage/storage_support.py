@@ -1,8 +1,7 @@
-"""Helpers of the storage tests: sizes, the content of a log as plain values, and waiting for the keeper thread."""
+"""Helpers of the storage tests: sizes, and the content of a log as plain values."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from quorate.storage import Log, Replayed
@@ -25,11 +24,3 @@ def fill(log: Log, segments: int, *, size: int = 300, term: int = 1) -> None:
     goal = len(log.segments) + segments
     while len(log.segments) < goal:
         log.wait(log.append([(term, bytes([log.last[1] % 251]) * size)]))
-
-
-def wait_until(done: Callable[[], bool]) -> None:
-    """Wait until a condition is true, for example until the keeper thread has done its work."""
-    end = time.monotonic() + 60
-    while not done():
-        assert time.monotonic() < end, "the condition did not come true in time"
-        time.sleep(0.002)

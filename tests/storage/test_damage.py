@@ -8,8 +8,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from storage_support import SMALL, Content, OpenLog, content, fill, wait_until
+from storage_support import SMALL, Content, OpenLog, content, fill
 
+from polling import until
 from quorate import StorageError
 from quorate.storage import replay
 
@@ -55,7 +56,7 @@ class SmallLog:
         log.directory.close()  # type: ignore[union-attr]
         # Copy the files as a crash leaves them, without the mark that closing adds. Wait for the keeper's reserve file
         # first, so that no file is renamed during the copy.
-        wait_until(lambda: (path / "data" / "log" / "reserve").exists())
+        until(lambda: (path / "data" / "log" / "reserve").exists())
         self.directory = path / "crashed"
         shutil.copytree(path / "data", self.directory)
         log.close()

@@ -8,8 +8,9 @@ import time
 from pathlib import Path
 
 import pytest
-from storage_support import SMALL, OpenLog, content, fill, wait_until
+from storage_support import SMALL, OpenLog, content, fill
 
+from polling import until
 from quorate import Overloaded, StorageError
 from quorate.storage import DataDirectory, Faults, Log, Snapshots, Storage
 
@@ -30,7 +31,7 @@ def work(path: Path, faults: Faults | None, acknowledged: list[tuple[int, bytes]
         writer.finish()
         log.wait(log.append(base=(1, 9)))
         acknowledged[:] = acknowledged[9:]
-        wait_until(lambda: not log.deleting or log.failed is not None)
+        until(lambda: not log.deleting or log.failed is not None)
         log.wait(log.append([(2, b"more")]))
         acknowledged.append((15, b"more"))
     with Storage(path, node=1, faults=faults) as storage:
@@ -126,7 +127,7 @@ def test_slow_sync_batches_later_submissions(open_log: OpenLog) -> None:
     log.wait(log.append([(1, b"x")]))
     faults.slow("sync", seconds=0.3, times=1)
     first = log.append([(1, b"slow")])
-    wait_until(lambda: faults.calls["sync"] >= 3 or log.statistics["batches"] >= 2)
+    until(lambda: faults.calls["sync"] >= 3 or log.statistics["batches"] >= 2)
     began = time.monotonic()
     tickets = [log.append([(1, b"%d" % i)]) for i in range(100)]
     assert time.monotonic() - began < 5  # submitting does not wait for the disk
@@ -153,10 +154,10 @@ def accepts(log: Log, entry: tuple[int, bytes]) -> bool:
 def test_full_disk_refuses_entries_in_time_and_recovers(open_log: OpenLog) -> None:
     faults = Faults()
     log = open_log(faults=faults)
-    wait_until(lambda: faults.calls["fsync"] >= 3)  # the first segment, IDENTITY, the reserve
+    until(lambda: faults.calls["fsync"] >= 3)  # the first segment, IDENTITY, the reserve
     faults.fail("allocate", error=errno.ENOSPC)
     fill(log, 1)  # no further: until the keeper has failed to make the next reserve, entries could fill this one
-    wait_until(lambda: log.full)
+    until(lambda: log.full)
     assert "full" in repr(log)
     # Ordinary entries are refused at once, and essential ones use the reserve.
     with pytest.raises(Overloaded, match="free disk space"):
@@ -167,9 +168,9 @@ def test_full_disk_refuses_entries_in_time_and_recovers(open_log: OpenLog) -> No
     before = content(log.read())
     # Compaction frees a segment, which is reused without new disk space.
     log.wait(log.append(base=(1, log.last[1] - 1), essential=True))
-    wait_until(lambda: not log.deleting)
+    until(lambda: not log.deleting)
     faults.clear()
-    wait_until(lambda: accepts(log, (2, b"y" * 500)))  # an attempt that began earlier may still fail
+    until(lambda: accepts(log, (2, b"y" * 500)))  # an attempt that began earlier may still fail
     assert log.read().last[1] == before[2][1] + 1
     assert open_log().report == []
 
@@ -178,17 +179,17 @@ def test_segment_is_zeroed_only_after_its_rename_is_durable(open_log: OpenLog) -
     faults = Faults()
     faults.record()
     log = open_log(faults=faults)
-    wait_until(lambda: faults.calls["fsync"] >= 3)
+    until(lambda: faults.calls["fsync"] >= 3)
     fill(log, 2)
     faults.fail("open", error=errno.ENOSPC, path="reserve.new")
     with pytest.raises(Overloaded):
         append_many(log, 50, size=500)
-    wait_until(lambda: log.full)
+    until(lambda: log.full)
     faults.clear()
     # The keeper needs a new reserve, and makes it from the segment that compaction frees.
     faults.fail("sync_directory", times=1)
     log.wait(log.append(base=log.last, essential=True))
-    wait_until(lambda: not log.deleting and not log.full)
+    until(lambda: not log.deleting and not log.full)
     changes = [(event[0], event[1].rpartition("/")[2], event[2].rpartition("/")[2]) for event in faults.events()]
     recycled = [n for n, event in enumerate(changes) if event[0] == "rename" and event[2] == "reserve.new"]
     assert recycled
@@ -201,7 +202,7 @@ def test_segment_is_zeroed_only_after_its_rename_is_durable(open_log: OpenLog) -
 def test_essential_entries_are_refused_before_the_disk_is_completely_full(open_log: OpenLog) -> None:
     faults = Faults()
     log = open_log(faults=faults)
-    wait_until(lambda: faults.calls["fsync"] >= 3)
+    until(lambda: faults.calls["fsync"] >= 3)
     faults.fail("allocate", error=errno.ENOSPC)
     with pytest.raises(Overloaded):
         append_many(log, 200, size=100, essential=True)
@@ -209,7 +210,7 @@ def test_essential_entries_are_refused_before_the_disk_is_completely_full(open_l
     done = log.completed[2]
     assert log.last == (1, done)
     faults.clear()
-    wait_until(lambda: not log.full)
+    until(lambda: not log.full)
     log.wait(log.append([(1, b"room again")]))
     assert open_log().last == (1, done + 1)
 
@@ -218,13 +219,13 @@ def test_essential_entries_are_refused_before_the_disk_is_completely_full(open_l
 def test_log_continues_when_new_files_can_be_created_again(open_log: OpenLog, code: int) -> None:
     faults = Faults()
     log = open_log(faults=faults)
-    wait_until(lambda: faults.calls["fsync"] >= 3)
+    until(lambda: faults.calls["fsync"] >= 3)
     faults.fail("open", error=code)
     with pytest.raises(Overloaded, match=r"no space|queue"):
         append_many(log, 50, size=500)
     assert log.failed is None
     faults.clear()
-    wait_until(lambda: not log.full)
+    until(lambda: not log.full)
     log.wait(log.append([(1, b"goes on")]))
 
 
@@ -236,7 +237,7 @@ def test_log_waits_for_space_when_only_its_writes_fail(open_log: OpenLog, code: 
     log.wait(log.append([(1, b"before")]))
     faults.fail("write", error=code, path="0001.log")
     ticket = log.append([(1, b"waits" * 100)])
-    wait_until(lambda: log.full)
+    until(lambda: log.full)
     with pytest.raises(Overloaded):
         log.append([(1, b"grows")])
     assert log.completed[0] < ticket
@@ -253,7 +254,7 @@ def test_log_that_waits_for_space_can_be_closed(open_log: OpenLog) -> None:
     log = open_log(faults=faults)
     faults.fail("write", error=errno.ENOSPC, path="0001.log")
     log.append([(1, b"never written")])
-    wait_until(lambda: log.full)
+    until(lambda: log.full)
     log.close()
     faults.clear()
     assert open_log().last == (0, 0)

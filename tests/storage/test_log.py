@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from storage_support import SMALL, OpenLog, content, fill, wait_until
+from storage_support import SMALL, OpenLog, content, fill
 
+from polling import until
 from quorate import ConfigError, InvalidArgument, NodeFailed, StorageError
 from quorate.limits import ENTRY_BYTES_MAX
 from quorate.storage import DataDirectory, Faults, Identity, Log
@@ -57,7 +58,7 @@ def test_base_removes_entries_and_frees_segments(open_log: OpenLog) -> None:
     kept = [entry[0] for entry in log.read().entries()]
     assert kept == [last[1] - 2, last[1] - 1, last[1]]
     files = Path(str(log.directory.log_path))  # type: ignore[union-attr]
-    wait_until(lambda: not log.deleting)
+    until(lambda: not log.deleting)
     assert len(list(files.glob("*.log"))) == len(log.segments)
     log = open_log()
     assert log.recovered is not None

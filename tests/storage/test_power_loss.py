@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from storage_support import SMALL, Content, content, wait_until
+from storage_support import SMALL, Content, content
 
+from polling import until
 from quorate.errors import StorageError
 from quorate.storage import DataDirectory, Faults, Log, Snapshots, Storage
 
@@ -277,7 +278,7 @@ def test_batch_of_a_failed_sync_is_written_again_after_a_restart(tmp_path: Path,
     faults = Faults()
     with Storage(path, node=1, segment_bytes=SMALL, faults=faults) as storage:
         storage.log.wait(storage.log.append([(1, b"durable" * 50)]))
-        wait_until(lambda: (path / "log" / "reserve").exists())
+        until(lambda: (path / "log" / "reserve").exists())
         disk = Disk()
         for file in path.rglob("*"):
             if file.is_file():
@@ -306,7 +307,7 @@ def test_simulated_power_loss_loses_unsynced_writes(tmp_path: Path) -> None:
         log = Log(directory, segment_bytes=SMALL, faults=faults, sync=False)
         for i in range(6):
             log.wait(log.append([(1, bytes([i + 1]) * 600)]))
-        wait_until(lambda: (tmp_path / "run" / "log" / "reserve").exists())
+        until(lambda: (tmp_path / "run" / "log" / "reserve").exists())
         events = faults.events()
         log.close()
     chance = random.Random(1)

@@ -11,11 +11,11 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import unquote
 
-from quorate.client.urls import VARIABLE, WORDS, bare, redact
+from quorate.client.urls import VARIABLE, bare, parse_options, parse_switch, parse_timeout, redact
 from quorate.errors import ConfigError
-from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX
+from quorate.limits import KEY_BYTES_MAX
 
 __all__ = ["SERVICES", "TLS_OPTIONS", "ServiceUrl", "is_service_url", "parse_service_url"]
 
@@ -64,31 +64,19 @@ class ServiceUrl:
         """Return an option that is one of several words, or None if the URL does not have it."""
         text = self.options.get(name)
         if text is not None and text.lower() not in choices:
-            raise ConfigError(f"{self.shown}: {name} is {' or '.join(choices)}, not {text!r}")
+            raise ConfigError(f"{self.shown}: invalid value {text!r} for {name}; expected {' or '.join(choices)}")
         return text and text.lower()
 
     def switch(self, name: str, default: bool) -> bool:
         """Return an option that is yes or no."""
         text = self.options.get(name)
-        if text is None:
-            return default
-        if text.lower() not in WORDS:
-            raise ConfigError(f"{self.shown}: {name} is yes or no, not {text!r}")
-        return WORDS[text.lower()]
+        return default if text is None else parse_switch(name, text, self.shown)
 
     @property
     def timeout(self) -> float | None:
         """The timeout of calls in seconds, or None if the URL has none."""
         text = self.options.get("timeout")
-        if text is None:
-            return None
-        try:
-            seconds = float(text)
-        except ValueError:
-            seconds = -1.0
-        if not 0 < seconds < 1e9:
-            raise ConfigError(f"{self.shown}: timeout is a number of seconds above 0, not {text!r}")
-        return seconds
+        return None if text is None else parse_timeout(text, self.shown)
 
 
 def is_service_url(url: str | None, *, environ: Mapping[str, str] | None = None) -> bool:
@@ -138,7 +126,7 @@ def _parse(text: str, where: str) -> ServiceUrl:
         raise ConfigError(f"{where} does not name a service; write {form}")
     user, colon, password = credentials.partition(":")
     addresses = _hosts(hosts, SERVICES[scheme], where, form)
-    options = _options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)
+    options = parse_options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)
     namespace = _namespace(scheme, unquote(path, errors="replace"), options.get("namespace", ""), where)
     if len(namespace.encode()) > KEY_BYTES_MAX // 2:
         raise ConfigError(f"{where}: a prefix is part of each key, and has at most {KEY_BYTES_MAX // 2} bytes")
@@ -179,19 +167,3 @@ def _hosts(text: str, default: int, where: str, form: str) -> tuple[tuple[str, i
     if len(hosts) > HOSTS_MAX:
         raise ConfigError(f"{where} has more than {HOSTS_MAX} addresses; name a few servers")
     return tuple(hosts)
-
-
-def _options(query: str, known: tuple[str, ...], where: str) -> dict[str, str]:
-    try:
-        pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query))
-    except ValueError:
-        raise ConfigError(f"{where} has options that cannot be read; write ?name=value&name=value") from None
-    options = dict(pairs)
-    if len(options) != len(pairs):
-        raise ConfigError(f"{where} gives an option twice")
-    for name in options:
-        if name not in known:
-            raise ConfigError(f"{where} has the unknown option {name!r}; there are {', '.join(known)}")
-    if len(options.get("label", "").encode()) > LABEL_BYTES_MAX:
-        raise ConfigError(f"{where}: a label has at most {LABEL_BYTES_MAX} bytes")
-    return options

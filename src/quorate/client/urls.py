@@ -16,7 +16,19 @@ from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX
 
-__all__ = ["DEFAULT_PORT", "VARIABLE", "WORDS", "Target", "bare", "parse_cluster", "parse_url", "redact"]
+__all__ = [
+    "DEFAULT_PORT",
+    "VARIABLE",
+    "WORDS",
+    "Target",
+    "bare",
+    "parse_cluster",
+    "parse_options",
+    "parse_switch",
+    "parse_timeout",
+    "parse_url",
+    "redact",
+]
 
 DEFAULT_PORT: Final = 7400
 """The port of an address without a port."""
@@ -136,6 +148,26 @@ def _target(hosts: list[str], path: str, query: str, where: str) -> Target:
         raise ConfigError(
             f"{where}: more than {MEMBERS_MAX} addresses; a few are enough, the client discovers the others"
         )
+    options = parse_options(query, OPTIONS, where)
+    if path and options.get("namespace"):
+        raise ConfigError(f"{where}: the namespace is given twice, as a path and as an option; remove one")
+    namespace = path or options.get("namespace", "")
+    if len(namespace.encode()) >= KEY_BYTES_MAX:
+        raise ConfigError(f"{where}: namespace too long; keys, which include it, have at most {KEY_BYTES_MAX} bytes")
+    return Target(
+        addresses,
+        namespace,
+        parse_timeout(options["timeout"], where) if "timeout" in options else None,
+        parse_cluster(options["cluster"], where) if "cluster" in options else None,
+        options.get("label", ""),
+        parse_switch("near", options.get("near", "yes"), where),
+        parse_switch("follow", options.get("follow", "yes"), where),
+        options.get("secret") or None,
+    )
+
+
+def parse_options(query: str, known: tuple[str, ...], where: str) -> dict[str, str]:
+    """Return the options of a URL. ``where`` begins the error message, as in the functions below."""
     try:
         pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query))
     except ValueError:
@@ -144,26 +176,12 @@ def _target(hosts: list[str], path: str, query: str, where: str) -> Target:
     if len(options) != len(pairs):
         raise ConfigError(f"{where}: an option is given twice")
     for name in options:
-        if name not in OPTIONS:
-            raise ConfigError(f"{where}: unknown option {name!r}; expected one of {', '.join(OPTIONS)}")
-    if path and options.get("namespace"):
-        raise ConfigError(f"{where}: the namespace is given twice, as a path and as an option; remove one")
-    namespace = path or options.get("namespace", "")
-    if len(namespace.encode()) >= KEY_BYTES_MAX:
-        raise ConfigError(f"{where}: namespace too long; keys, which include it, have at most {KEY_BYTES_MAX} bytes")
+        if name not in known:
+            raise ConfigError(f"{where}: unknown option {name!r}; expected one of {', '.join(known)}")
     label = options.get("label", "")
     if len(label.encode()) > LABEL_BYTES_MAX:
         raise ConfigError(f"{where}: label too long; at most {LABEL_BYTES_MAX} bytes are allowed")
-    return Target(
-        addresses,
-        namespace,
-        _timeout(options["timeout"], where) if "timeout" in options else None,
-        parse_cluster(options["cluster"], where) if "cluster" in options else None,
-        label,
-        _switch("near", options.get("near", "yes"), where),
-        _switch("follow", options.get("follow", "yes"), where),
-        options.get("secret") or None,
-    )
+    return options
 
 
 def _address(text: str, where: str) -> str:
@@ -177,7 +195,8 @@ def _address(text: str, where: str) -> str:
         raise ConfigError(f"{where}: {error}") from None
 
 
-def _timeout(text: str, where: str) -> float:
+def parse_timeout(text: str, where: str) -> float:
+    """Return the seconds of the option ``timeout``."""
     try:
         timeout = float(text)
     except ValueError:
@@ -188,13 +207,14 @@ def _timeout(text: str, where: str) -> float:
 
 
 def parse_cluster(text: str, where: str) -> bytes:
-    """Return the 16 bytes of a cluster's id. ``where`` begins the error message."""
+    """Return the 16 bytes of a cluster's id."""
     if not re.fullmatch(r"[0-9a-fA-F]{32}", text.replace("-", "")):
         raise ConfigError(f"{where}: invalid cluster id {text!r}; expected 32 hexadecimal digits")
     return bytes.fromhex(text.replace("-", ""))
 
 
-def _switch(name: str, text: str, where: str) -> bool:
+def parse_switch(name: str, text: str, where: str) -> bool:
+    """Return the value of an option that is yes or no."""
     if text.lower() not in WORDS:
         raise ConfigError(f"{where}: invalid value {text!r} for {name}; expected yes or no")
     return WORDS[text.lower()]

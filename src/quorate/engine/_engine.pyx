@@ -27,8 +27,8 @@ from libcpp.vector cimport vector
 from quorate._csrc cimport ENTRY_BYTES_MAX, buffer_from, buffer_new, buffer_release, buffer_retain
 from quorate.store._csrc cimport (
     COMMAND_HEAD, END_GOODBYE, LABEL_BYTES_MAX, NONCE_BYTES, OPERATION_GET, OPERATION_RELEASE, OPERATION_SESSION_END,
-    OPERATION_SESSION_OPEN, OPERATION_TRANSACTION, command, command_admit, command_frees, command_number,
-    command_part, command_part_next,
+    OPERATION_SESSION_OPEN, OPERATION_TRANSACTION, RESULT_HEAD, RESULT_NUMBER, command, command_admit, command_frees,
+    command_number, command_part, command_part_next,
 )
 
 from quorate.errors import (

@@ -19,8 +19,6 @@ cdef enum:
     STATUS_GAP = 33
     STATUS_BELOW_MARK = 34
     STATUS_WINDOW_FULL = 35
-    RESULT_HEAD = 18          # bytes of a result without its body
-    RESULT_NUMBER = 10        # offset of the number in it
     RETAINED_BYTES_MAX = 65536  # of the results of one session, unless the cluster has another limit
 
 cdef uint64_t PAUSE_MIN_US = 1000

@@ -707,18 +707,18 @@ cdef cppclass Stepping:
 # before the thread starts. tests/package/test_node_state.py checks that.
 cdef cppclass Loop:
     # Constant after the start. The owner of the node frees what they point to when the thread has ended.
-    Core *core                    # loop.pxi
+    Core *core                    # loop*.pxi
     poller *poll
     StoreState *store
     ClientSessions *client_sessions
     EventQueue *event_queue
 
-    LoopThread thread             # loop.pxi
-    Stepping raft                 # loop.pxi
+    LoopThread thread             # loop*.pxi
+    Stepping raft                 # loop*.pxi
     Disk disk                     # disk.pxi
-    Requests requests             # proposals.pxi
+    Requests requests             # proposals.pxi, answers.pxi
     Applied applied               # proposals.pxi
-    Queries queries               # queries.pxi, waiters.pxi
+    Queries queries               # queries.pxi, waiters.pxi, answers.pxi
     SessionExpiry expiry          # session_expiry.pxi
     Processes processes           # processes.pxi
     Members members               # member*.pxi, store_version.pxi

@@ -1,6 +1,6 @@
 # distutils: language = c++
 # distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
-"""A cluster member: one module, made of the files below. Read them in this order.
+"""A cluster member: one module, made of the files below. Start reading at loop.pxi.
 
 ``_node.pxd`` has the state. One native thread owns it and runs the loop. It never takes the GIL while the node works, and never
 waits for a disk. Nothing here depends on how clients use their sessions.
@@ -142,6 +142,8 @@ from quorate.store._csrc cimport (
     OPERATION_SESSION_OPEN,
     OPERATION_SET_VERSION,
     STORE_VERSION,
+    RESULT_HEAD,
+    RESULT_NUMBER,
     command,
     command_admit,
     command_frees,
@@ -231,31 +233,47 @@ from quorate.raft._raft import decode_configuration
 #     both             take_requests ─► submit_batch ─► loop_step              proposals.pxi, loop.pxi
 #     disk, network    write_update, send_messages                             side by side
 #     durable          writes_completed ─► loop_step                           disk.pxi
-#     committed        apply_entries ─► answer_with                            proposals.pxi
+#     committed        apply_entries ─► answer_with                            proposals.pxi, answers.pxi
 
-include "loop.pxi"              # one turn: wait, receive, step, write, send, apply, answer; begin here
-include "disk.pxi"              # writes on their way to the log
-include "proposals.pxi"         # from requests to log entries, and from results to answers
-include "queries.pxi"           # reads, watches and status, answered from the store
-include "waiters.pxi"           # requests that wait until the store changes
-include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
-include "processes.pxi"         # sessions end when their process exits
-include "members.pxi"           # who is a member, as the configuration in the log says
-include "member_changes.pxi"    # what the leader is asked to change
-include "member_requests.pxi"   # the way of these requests to the leader
-include "store_version.pxi"     # upgrades of the replicated store
-include "snapshots.pxi"         # when a snapshot is due, sent or installed
-include "snapshot_files.pxi"    # the two threads that write and read them
-include "backups.pxi"           # a snapshot that a client reads piece by piece
-include "peers.pxi"             # members: connecting, sending
-include "peer_connections.pxi"  # their connections: slots, receiving
-include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret
-include "resolver.pxi"          # finding the address of a member
-include "clients.pxi"           # connections of clients
-include "client_output.pxi"     # their answers, and the memory of unread ones
-include "large_writes.pxi"      # a client with large values leaves time for others
-include "rights.pxi"            # what a client may do
-include "topology.pxi"          # what clients are told of leader and members
+# The files are layers: each one uses only those above it in this list. These three functions are the exceptions. Any
+# part may pass an event to the core, whose update then reaches all parts again.
+#
+#     upward: loop_step           pass an event to the core, and carry out its update
+#     upward: send_messages       the messages that waited for a write
+#     upward: skip_to_snapshot    the requests and waiters that an installed snapshot has overtaken
+
 include "payload.pxi"           # numbers and texts in frames
+include "loop_state.pxi"        # ids, failures, and events for later
+include "answers.pxi"           # outcomes and results of requests
+include "disk.pxi"              # writes on their way to the log
+include "processes.pxi"         # sessions end when their process exits
+
+include "resolver.pxi"          # finding the address of a member
+include "peer_connections.pxi"  # slots for the connections of members
+include "peers.pxi"             # members: connecting, sending
+include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret
+include "peer_input.pxi"        # receiving
+
+include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
+include "snapshot_files.pxi"    # the two threads that write and read snapshots
+include "snapshots.pxi"         # when a snapshot is due, sent or installed
 include "status.pxi"            # what others may see of the loop
+
+include "topology.pxi"          # what clients are told of leader and members
+include "client_slots.pxi"      # slots for the connections of clients
+include "large_writes.pxi"      # a client with large values leaves time for others
+include "client_output.pxi"     # answers to clients, and the memory of unread ones
+include "rights.pxi"            # what a client may do
+include "clients.pxi"           # accepting clients, and receiving their requests
+include "backups.pxi"           # a snapshot that a client reads piece by piece
+
+include "members.pxi"           # who is a member, as the configuration in the log says
+include "store_version.pxi"     # upgrades of the replicated store
+include "member_changes.pxi"    # what the leader is asked to change
+include "member_requests.pxi"   # how these requests reach the leader
+
+include "waiters.pxi"           # requests that wait until the store changes
+include "queries.pxi"           # reads, watches and status, answered from the store
+include "proposals.pxi"         # from requests to log entries, and from results to answers
+include "loop.pxi"              # one turn: wait, receive, step, write, send, apply, answer
 include "node.pxi"              # the Python class for a node

@@ -12,16 +12,6 @@ cdef enum:
 cdef uint64_t BACKUP_IDLE_US = 60000000
 
 
-cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
-    """Release the version that a client was reading, if there is one."""
-    if client.backup == NULL:
-        return
-    snapshot_end(client.backup)
-    client.backup = NULL
-    set_timer(&loop.clients, &client.backup_due, 0, 0)
-    begin_reclaiming(loop.snapshots)
-
-
 cdef int answer_backup(Loop *loop, Request *request, uint64_t offset) except -1 nogil:
     """Answer with the piece at an offset. Pieces are read in order from 0, and an empty one ends the backup."""
     cdef Client *client = <Client *>request.owner

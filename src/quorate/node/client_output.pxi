@@ -6,6 +6,8 @@ small answers are still sent, but a large one is not: a read waits for room, and
 """
 
 cdef enum:
+    CLIENT_REQUESTS_MAX = 8192             # unanswered requests of one client; then it is not read from for a while
+    ANSWER_HEAD = 33                       # u64 id, u8 outcome, u64 index, u64 term, u64 leader
     CLIENT_OUTPUT_SMALL = 16384            # bytes that a client can always have queued; an empty output keeps this memory
     CLIENT_OUTPUT_ENOUGH = 1048576         # bytes queued for one client; then it is not read from until it reads some
     CLIENT_OUTPUT_MAX = 67108864           # then it is closed
@@ -14,13 +16,6 @@ cdef enum:
 
 cdef uint64_t CLIENT_OUTPUT_TIMEOUT_US = 5000000       # a client that reads nothing for so long is closed
 cdef uint64_t CLIENT_OUTPUT_FULL_TIMEOUT_US = 2000000  # the same while the outputs are full
-
-
-cdef inline void count_output(Client *client) noexcept nogil:
-    """Count the memory of an output after a change. A buffer keeps its memory until its last byte is sent."""
-    client.clients.output_memory -= client.output_memory
-    client.output_memory = 0 if client.connection.out.empty() else client.connection.out.capacity()
-    client.clients.output_memory += client.output_memory
 
 
 cdef inline bint outputs_are_full(const Clients *clients) noexcept nogil:
@@ -39,13 +34,6 @@ cdef bint has_stopped_reading(const Client *client, uint64_t now) noexcept nogil
     """Return whether a client has taken none of its output for too long."""
     cdef uint64_t sooner = CLIENT_OUTPUT_TIMEOUT_US - CLIENT_OUTPUT_FULL_TIMEOUT_US if outputs_are_full(client.clients) else 0
     return client.output_due != 0 and client.output_due <= now + sooner
-
-
-cdef void queue_client(Client *client) noexcept nogil:
-    """Remember that a client has new output."""
-    if not client.connection.queued:
-        client.clients.unsent.push_back(client.slot)
-        client.connection.queued = True
 
 
 cdef int close_stuck_client(Client *client) noexcept nogil:
@@ -170,4 +158,70 @@ cdef int flush_clients(Loop *loop, uint64_t now) except -1 nogil:
     if clients.unsent.empty():
         ready.clear()
         ready.swap(clients.unsent)  # keep its memory
+    return 0
+
+
+cdef void count_waiter(Request *request, int change) noexcept nogil:
+    """A request was parked (1) or not any more (-1). Thousands of long polls must not keep out the write that ends them."""
+    cdef Client *client = <Client *>request.owner
+    if request.callback != client_request_answered:
+        return  # a request of this process
+    client.waiting += change
+    if client.paused and not client.closed:
+        queue_client(client)  # it may be read from again
+
+
+cdef inline bint is_read_from(const Client *client) noexcept nogil:
+    return not client.paused and not client.scheduled
+
+
+cdef int update_interest(Loop *loop, Client *client) except -1 nogil:
+    """Tell the poller what to wait for."""
+    if is_read_from(client) and tls_pending(client.connection.encryption):
+        client.scheduled = client.unread = True
+        client.clients.scheduled.push_back(client.slot)
+    stream_watch(&client.connection, loop.poll, is_read_from(client))
+    return 0
+
+
+cdef int queue_topology(Client *client, uint8_t kind) except -1 nogil:
+    """Queue the topology for a client."""
+    cdef frame_part part
+    cdef uint8_t *target
+    part.bytes = client.clients.topology.data()
+    part.length = client.clients.topology.size()
+    target = reserve_output(client, FRAME_HEADER + part.length)
+    if target == NULL:
+        return close_stuck_client(client)
+    frame_encode(target, kind, 0, &part, 1)
+    memcpy(target + FRAME_HEADER, part.bytes, part.length)
+    client.clients.counters[CLIENT_TOPOLOGY] += 1
+    return 0
+
+
+cdef bint topology_changed(Loop *loop) noexcept nogil:
+    """Return whether the leader, the term or the members changed since the last announcement."""
+    return (
+        loop.clients.announced_leader != loop.raft.leader or loop.clients.announced_term != loop.raft.term
+        or loop.clients.announced_configuration != loop.core.configuration_index
+    )
+
+
+cdef int announce_topology(Loop *loop) except -1 nogil:
+    """Tell all clients who leads and who is a member."""
+    cdef Clients *clients = &loop.clients
+    cdef size_t i
+    clients.announced_leader = loop.raft.leader
+    clients.announced_term = loop.raft.term
+    clients.announced_configuration = loop.core.configuration_index
+    if clients.count == 0:
+        return 0
+    encode_topology(loop)
+    for i in range(clients.slots.size()):
+        if clients.slots[i] == NULL:
+            continue
+        if queued_output(clients.slots[i]) > CLIENT_OUTPUT_ENOUGH:
+            clients.slots[i].missed_topology = True
+        else:
+            queue_topology(clients.slots[i], KIND_NEWS)
     return 0

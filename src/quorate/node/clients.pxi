@@ -12,23 +12,15 @@ does not read its answers is disconnected (client_output.pxi).
 ctypedef unordered_map[uint64_t, Session*].iterator session_iterator
 
 cdef enum:
-    CLIENT_REQUESTS_MAX = 8192                 # unanswered requests of one client; then it is not read from for a while
-    CLIENT_WAITERS_MAX = 32768                 # parked requests of one client, which are not part of those above
-    DESCRIPTORS_RESERVED = 32                  # for members, the log and snapshots
+    CLIENT_WAITERS_MAX = 32768                 # parked requests of one client, which CLIENT_REQUESTS_MAX does not count
     CLIENT_PAYLOAD_MAX = ENTRY_BYTES_MAX + 64
-    ANSWER_HEAD = 33                           # u64 id, u8 outcome, u64 index, u64 term, u64 leader
     CLIENT_READS_PER_EVENT = 8                 # of 64 KiB, so that one busy client does not delay the others
     FRAMES_PER_TURN = 4096                     # of one client
     CLIENT_REQUESTS_OF_ALL = 65536             # unanswered requests of all clients, and everything that is pending in the loop
     PARTIAL_BYTES_OF_ALL = 67108864            # of incomplete frames; then the one that is due first is closed
 
-cdef uint64_t CLIENT_FRAME_TIMEOUT_US = 5000000    # for the rest of a frame, plus one for each byte of it
 cdef uint64_t CLIENT_IDLE_US = 2000000             # for a first request, when another client needs the place
-cdef uint64_t CLIENT_CHECK_US = 500000
 cdef uint64_t REQUEST_TIMEOUT_MAX_US = 3600000000
-
-
-# Life of a connection
 
 
 cdef int prepare_clients(Loop *loop, uint32_t most) except -1:
@@ -42,136 +34,7 @@ cdef int prepare_clients(Loop *loop, uint32_t most) except -1:
     return 0
 
 
-cdef inline void release_client(Client *client) noexcept nogil:
-    """Give a reference back. The last one frees the client."""
-    client.references -= 1
-    if client.references == 0:
-        del client
-
-
-cdef inline size_t queued_output(const Client *client) noexcept nogil:
-    """Return how many bytes wait to be sent."""
-    return client.connection.out.size() - client.connection.sent
-
-
-cdef inline void count_client(Clients *clients, int counter) noexcept nogil:
-    """Add one to a ClientCounter."""
-    clients.counters[counter] += 1
-
-
-cdef void set_timer(Clients *clients, uint64_t *time, uint64_t value, uint64_t now) noexcept nogil:
-    """Set or clear one of the times that clients_tick() checks."""
-    if (time[0] == 0) != (value == 0):
-        clients.timers += 1 if value else -1
-    time[0] = value
-    if clients.timers == 0:
-        clients.next_check = 0
-    elif clients.next_check == 0:
-        clients.next_check = now + CLIENT_CHECK_US
-
-
-cdef int close_client(Loop *loop, Client *client) except -1 nogil:
-    """Close a connection. The caller has said why, if there was something to say."""
-    cdef Clients *clients = &loop.clients
-    cdef Connection *connection = &client.connection
-    cdef vector[uint8_t] nothing
-    cdef int fd = connection.fd
-    if client.closed:
-        return 0
-    client.closed = client.unwanted = True
-    if client.process:
-        release_process(loop, client.process)
-    connection.fd = -1  # first, so that a child that forks now does not close a number that is used again
-    poller_remove(loop.poll, fd)
-    tls_free(connection.encryption)
-    connection.encryption = NULL
-    net_close(fd)
-    clients.queued_bytes -= queued_output(client)
-    connection.out.swap(nothing)
-    connection.sent = 0
-    count_output(client)
-    buffer_release(connection.chunk)
-    connection.chunk = NULL
-    connection.begin = connection.end = 0
-    track_frame(client, 0, 0)
-    set_timer(clients, &client.output_due, 0, 0)
-    set_timer(clients, &connection.proof_due, 0, 0)
-    end_backup(loop, client)
-    count_abandoned(&loop.queries, client.unanswered)
-    clients.counters[CLIENT_ENDED] += 1
-    clients.count -= 1
-    clients.slots[client.slot] = NULL
-    clients.free.push_back(client.slot)
-    release_client(client)
-    return 0
-
-
-cdef void send_refusal(const Connection *connection, uint8_t reason, const char *words) noexcept nogil:
-    """Tell a client why it is refused, if its socket accepts that at once."""
-    cdef uint8_t[FRAME_HEADER + 2 + 255] out
-    cdef size_t length = strlen(words)
-    cdef frame_part part
-    out[FRAME_HEADER] = reason
-    out[FRAME_HEADER + 1] = <uint8_t>length
-    memcpy(&out[FRAME_HEADER + 2], words, length)
-    part.bytes = &out[FRAME_HEADER]
-    part.length = length + 2
-    frame_encode(out, KIND_REFUSAL, 0, &part, 1)
-    tls_write(connection.encryption, connection.fd, out, FRAME_HEADER + part.length)
-
-
-cdef int refuse_client(Loop *loop, Client *client, int counter, uint8_t reason, const char *words) except -1 nogil:
-    """Close a connection, tell the client why, and count the reason."""
-    loop.clients.counters[counter] += 1
-    if queued_output(client) == 0:
-        send_refusal(&client.connection, reason, words)  # otherwise it would be in the middle of a frame
-    return close_client(loop, client)
-
-
-# Hello and topology
-
-
-cdef int queue_topology(Client *client, uint8_t kind) except -1 nogil:
-    """Queue the topology for a client."""
-    cdef frame_part part
-    cdef uint8_t *target
-    part.bytes = client.clients.topology.data()
-    part.length = client.clients.topology.size()
-    target = reserve_output(client, FRAME_HEADER + part.length)
-    if target == NULL:
-        return close_stuck_client(client)
-    frame_encode(target, kind, 0, &part, 1)
-    memcpy(target + FRAME_HEADER, part.bytes, part.length)
-    client.clients.counters[CLIENT_TOPOLOGY] += 1
-    return 0
-
-
-cdef bint topology_changed(Loop *loop) noexcept nogil:
-    """Return whether the leader, the term or the members changed since the last announcement."""
-    return (
-        loop.clients.announced_leader != loop.raft.leader or loop.clients.announced_term != loop.raft.term
-        or loop.clients.announced_configuration != loop.core.configuration_index
-    )
-
-
-cdef int announce_topology(Loop *loop) except -1 nogil:
-    """Tell all clients who leads and who is a member."""
-    cdef Clients *clients = &loop.clients
-    cdef size_t i
-    clients.announced_leader = loop.raft.leader
-    clients.announced_term = loop.raft.term
-    clients.announced_configuration = loop.core.configuration_index
-    if clients.count == 0:
-        return 0
-    encode_topology(loop)
-    for i in range(clients.slots.size()):
-        if clients.slots[i] == NULL:
-            continue
-        if queued_output(clients.slots[i]) > CLIENT_OUTPUT_ENOUGH:
-            clients.slots[i].missed_topology = True
-        else:
-            queue_topology(clients.slots[i], KIND_NEWS)
-    return 0
+# Accepting
 
 
 cdef int close_idle_client(Loop *loop) except -1 nogil:
@@ -337,28 +200,6 @@ cdef bint client_may_wait(const Request *request, uint64_t free) noexcept nogil:
     return (<Client *>request.owner).waiting < min(<uint64_t>CLIENT_WAITERS_MAX, free)
 
 
-cdef void count_waiter(Request *request, int change) noexcept nogil:
-    """A request was parked (1) or not any more (-1). Thousands of long polls must not keep out the write that ends them."""
-    cdef Client *client = <Client *>request.owner
-    if request.callback != client_request_answered:
-        return  # a request of this process
-    client.waiting += change
-    if client.paused and not client.closed:
-        queue_client(client)  # it may be read from again
-
-
-cdef void track_frame(Client *client, size_t size, uint64_t now) noexcept nogil:
-    """Note that a frame of this size has begun, or none (0). It must be complete in time, however slowly its bytes arrive."""
-    cdef uint32_t bytes_ = client.connection.end - client.connection.begin if size else 0
-    client.clients.partial_bytes += bytes_
-    client.clients.partial_bytes -= client.partial_bytes
-    client.partial_bytes = bytes_
-    if size == 0:
-        set_timer(client.clients, &client.input_due, 0, now)
-    elif client.input_due == 0 or client.connection.need != size:
-        set_timer(client.clients, &client.input_due, now + CLIENT_FRAME_TIMEOUT_US + size, now)
-
-
 cdef int close_slowest_sender(Loop *loop) except -1 nogil:
     """Too many bytes of incomplete frames: close the client whose frame is due first."""
     cdef Client *oldest = NULL
@@ -421,19 +262,6 @@ cdef int decode_frames(Loop *loop, Client *client) except -1 nogil:
     connection.chunk = NULL
     connection.begin = connection.end = 0
     return update_interest(loop, client)
-
-
-cdef inline bint is_read_from(const Client *client) noexcept nogil:
-    return not client.paused and not client.scheduled
-
-
-cdef int update_interest(Loop *loop, Client *client) except -1 nogil:
-    """Tell the poller what to wait for."""
-    if is_read_from(client) and tls_pending(client.connection.encryption):
-        client.scheduled = client.unread = True
-        client.clients.scheduled.push_back(client.slot)
-    stream_watch(&client.connection, loop.poll, is_read_from(client))
-    return 0
 
 
 # Requests

@@ -3,12 +3,6 @@
 The leader answers them. Every other node forwards them to it, and its answer back.
 """
 
-# Bodies of REQUEST_MEMBERS. Only members send the last two.
-cdef enum:
-    MEMBERS_LOCAL = 1     # the list as this node knows it, which may be old
-    MEMBERS_VERSIONS = 2  # which store version does your program support?
-    MEMBERS_ORIGIN = 3    # followed by the origin of the sender's cluster; never answered
-
 ctypedef ordered_map[uint64_t, ForwardedRequest].iterator forwarded_request_iterator
 
 cdef enum:

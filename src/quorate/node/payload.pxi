@@ -1,4 +1,11 @@
-"""Numbers and texts at the end of a string, for answers and frames about members."""
+"""Answers and frames about members: their kinds, and appending numbers and texts to them."""
+
+# Bodies of REQUEST_MEMBERS. Only members send the last two.
+cdef enum:
+    MEMBERS_LOCAL = 1     # the list as this node knows it, which may be old
+    MEMBERS_VERSIONS = 2  # which store version does your program support?
+    MEMBERS_ORIGIN = 3    # followed by the origin of the sender's cluster; never answered
+
 
 cdef inline int append_u8(string *out, uint8_t x) except -1 nogil:
     out.append(<const char *>&x, 1)

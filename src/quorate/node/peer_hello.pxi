@@ -22,14 +22,6 @@ cdef int queue_hello(Peers *peers, uint32_t slot, uint64_t to) except -1 nogil:
     return queue_connection(peers, slot)
 
 
-cdef int queue_connection(Peers *peers, uint32_t slot) except -1 nogil:
-    """Remember that a connection has new output."""
-    if not peers.connections[slot].queued:
-        peers.connections[slot].queued = True
-        peers.unsent.push_back(slot)
-    return 0
-
-
 cdef bint is_authenticated(Peers *peers, const Connection *connection, const frame *hello) noexcept nogil:
     """Return whether the caller's key is that of the member that it names, for connections to this node."""
     cdef const Identity *identity = tls_peer(connection.encryption)

@@ -11,6 +11,7 @@ told. Nothing here depends on what messages mean.
 
 cdef enum:
     INCOMING_MAX = 256  # connections that are not identified yet; at most a quarter of the descriptors
+    DESCRIPTORS_RESERVED = 32  # that clients leave for members, the log and snapshots
     INCOMING_RESERVED = 8  # the same once they would take the descriptors that clients have to leave
     # Results of send_message() and send_frame().
     PEERS_UNCONNECTED = 0
@@ -35,33 +36,9 @@ cdef uint64_t HELLO_TIMEOUT_US = 2000000        # for a hello, when connected
 cdef uint64_t PEER_SILENCE_US = 2000000         # for anything from a member that has to answer
 cdef uint64_t PEER_FRAME_TIMEOUT_US = 30000000  # for the rest of a frame
 cdef uint64_t PEER_OUTPUT_TIMEOUT_US = 5000000  # for any progress of the output
-cdef uint64_t CONNECT_BACKOFF_MIN_US = 5000
-cdef uint64_t CONNECT_BACKOFF_MAX_US = 500000
 cdef uint64_t REMOVED_PEER_US = 1000000         # to tell a member that it was removed
 cdef uint64_t LISTEN_PAUSE_US = 100000          # when the system has no free descriptor
 cdef uint64_t PROOF_TIMEOUT_US = 5000000        # for a proof of the new secret, when the old key is no longer valid
-
-
-cdef uint64_t random_below(Peers *peers, uint64_t bound) noexcept nogil:
-    """Return a number below `bound`. Xorshift is good enough to keep retries apart."""
-    peers.random ^= peers.random << 13
-    peers.random ^= peers.random >> 7
-    peers.random ^= peers.random << 17
-    return peers.random % bound
-
-
-cdef Peer *find_peer(Peers *peers, uint64_t id) noexcept nogil:
-    """Return the peer with this id, or NULL."""
-    cdef size_t i
-    for i in range(peers.known.size()):
-        if peers.known[i].id == id:
-            return &peers.known[i]
-    return NULL
-
-
-cdef inline uint64_t connection_token(const Connection *connection, uint32_t slot) noexcept nogil:
-    """Return the token under which the poller reports a connection."""
-    return (<uint64_t>connection.generation << 32) | (TOKEN_SLOTS + slot)
 
 
 # Connecting

@@ -17,28 +17,10 @@ cdef enum:
     PENDING_MAX = 65536
     BACKLOG_MAX = 64           # writes that the log has not accepted: more requests would only wait longer
     APPLIES_PER_TURN = 4       # batches that one turn applies; the rest waits for what has arrived meanwhile
-    RESULT_NUMBER = 10         # offset of the number in an encoded result
-    RESULT_HEAD = 18
     STATUS_OK = 0
 
 cdef uint64_t DOUBT_US = 1000000      # how long the answer of an old leader is awaited
 cdef uint64_t APPLY_BUDGET_US = 5000  # time that one turn may spend on applying
-
-
-cdef inline void count_pending(Loop *loop, int change) noexcept nogil:
-    """Count a request that starts (1) or stops (-1) waiting for an answer outside of this file."""
-    loop.requests.pending += change
-
-
-cdef void answer_with(Loop *loop, Request *request, uint8_t outcome, uint64_t index, buffer *result) noexcept nogil:
-    """Answer a request that counts as pending. Takes over `result`."""
-    loop.requests.pending -= 1
-    request_answer(request, outcome, index, loop.raft.term, loop.raft.leader, result)
-
-
-cdef void answer(Loop *loop, Request *request, uint8_t outcome, uint64_t index) noexcept nogil:
-    """Answer a request that counts as pending, without a result."""
-    answer_with(loop, request, outcome, index, NULL)
 
 
 cdef void answer_batch(Loop *loop, Batch *batch, uint8_t outcome, uint64_t index) noexcept nogil:
@@ -502,20 +484,3 @@ cdef void stop_requests(Loop *loop) noexcept nogil:
             continue
         loop.requests.pending += 1
         answer(loop, request, OUTCOME_STOPPED_BEFORE, 0)
-
-
-cdef uint8_t outcome_of(uint8_t status) noexcept nogil:
-    """Return the outcome for a refusal of the core, which proves that nothing was appended."""
-    if status == NO_LEADER or status == LEADER_CHANGED:
-        return OUTCOME_NO_LEADER
-    if status == NOT_LEADER:
-        return OUTCOME_NOT_LEADER
-    if status == OVERLOADED:
-        return OUTCOME_OVERLOADED
-    if status == TRANSFERRING:
-        return OUTCOME_TRANSFERRING
-    if status == STALLED:
-        return OUTCOME_STALLED
-    if status == NO_ROOM:
-        return OUTCOME_DISK_FULL
-    return OUTCOME_REFUSED

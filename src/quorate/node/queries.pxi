@@ -7,11 +7,6 @@ they are parked until an entry concerns them or their time is over.
 A request looks the same whether a thread of this process or a client sent it. Nothing here depends on connections.
 """
 
-# Results of take_query().
-cdef enum:
-    QUERY_HANDLED = 0      # answered, parked or forwarded
-    QUERY_NEEDS_ROUND = 1  # call answer_read() after a quorum round
-
 # Limits.
 cdef enum:
     WAITERS_MAX = 65536
@@ -22,7 +17,6 @@ cdef enum:
     WORK_PER_TURN = 524288          # bytes of answers, or as much other work; the rest waits, so that puts need not
     EVENT_SCAN_COST = 48            # of one event, in these bytes
     WAITERS_PER_SWEEP = 1024
-    RESULT_BYTES_MAX = 33550336     # a frame with an answer has room for more
     PERMITS_SCANNED_MAX = 2048      # by one request for their names
     CLIENTS_PER_ANSWER = 1000
     CLIENT_RANK_COST = 64           # of one client, in bytes of answers
@@ -31,39 +25,6 @@ cdef uint64_t SWEEP_US = 500000
 
 
 # Answers
-
-
-cdef inline sink *new_answer(Loop *loop) noexcept nogil:
-    """Return the empty buffer for one answer."""
-    loop.queries.scratch.length = 0
-    return &loop.queries.scratch
-
-
-cdef int refuse_for_memory(Loop *loop, Request *request) noexcept nogil:
-    """There is no memory for an answer. Only this request fails."""
-    sink_free(&loop.queries.scratch)
-    return refuse_query(loop, request, OUTCOME_OVERLOADED)
-
-
-cdef int answer_bytes(Loop *loop, Request *request, const sink *result) except -1 nogil:
-    """Answer with the bytes of new_answer()."""
-    cdef buffer *data
-    if result.length > RESULT_BYTES_MAX:
-        answer(loop, request, OUTCOME_REFUSED, 0)
-        return 0
-    data = buffer_from(result.bytes, <uint32_t>result.length)
-    if data == NULL:
-        return refuse_for_memory(loop, request)
-    loop.queries.produced += result.length + 64
-    answer_with(loop, request, OUTCOME_DONE, loop.applied.index, data)
-    return 0
-
-
-cdef int refuse_query(Loop *loop, Request *request, uint8_t outcome) noexcept nogil:
-    """Refuse a request, and count it."""
-    loop.queries.refused += 1
-    answer(loop, request, outcome, 0)
-    return QUERY_HANDLED
 
 
 cdef int answer_query(Loop *loop, Request *request, const query *decoded) except -1 nogil:

@@ -138,11 +138,6 @@ cdef uint64_t acquisition_hash(const Queries *queries, uint64_t session, uint64_
     return xxh3_64(both, 16, queries.seed ^ HASH_ACQUISITION)
 
 
-cdef inline void count_abandoned(Queries *queries, uint32_t requests) noexcept nogil:
-    """Note that so many requests have lost their client. Some of them may be parked."""
-    queries.abandoned += requests
-
-
 cdef int park_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
     """Park a request until its time is over. It does not count as pending meanwhile."""
     cdef Queries *queries = &loop.queries

@@ -11,6 +11,11 @@ cdef extern from "base.h" nogil:
         HOLDER_VALUE_MAX
         TRANSACTION_OPERATIONS_MAX
 
+# An encoded result: u8 status, u8 flags, u64 revision, u64 number, and then its body.
+cdef enum:
+    RESULT_NUMBER = 10  # the offset of the number
+    RESULT_HEAD = 18    # the offset of the body
+
 cdef extern from "item.h" nogil:
     ctypedef struct item:
         uint32_t length

@@ -294,7 +294,6 @@ cdef inline void count_values(Session *session, int64_t change) noexcept nogil:
 # sessions.pxi: opening and ending sessions, and exactly-once requests
 
 cdef enum:
-    RESULT_HEAD = 18         # u8 status, u8 flags, u64 revision, u64 number; the body follows
     SESSION_ROW_FIXED = 45   # bytes of a row before the label
 
 cdef enum Admission:

@@ -8,7 +8,6 @@ the parent has ended for any reason.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
 import select
@@ -20,12 +19,12 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
+from quorate.engine import parent
 from quorate.engine.python import python_module
 from quorate.errors import NodeFailed, QuorateError, RequestTimeout
 
 __all__ = ["Child", "ChildFailed", "die_with_parent", "error_reply", "send_reply", "serve_requests"]
 
-PR_SET_PDEATHSIG: Final = 1
 PARENT: Final = "QUORATE_TEST_PARENT"
 """The environment variable with the process id of the parent."""
 EXIT_SECONDS: Final = 10.0
@@ -37,15 +36,8 @@ Message = dict[str, Any]
 
 
 def die_with_parent() -> None:
-    """Ask the kernel to kill this process when its parent ends. This works on Linux, and even while it is paused.
-
-    The kernel looks at the thread that started the process, so that thread must live as long as the process.
-    """
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError, AttributeError):
-            ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.environ.get(PARENT) != str(os.getppid()):
-            os.kill(os.getpid(), signal.SIGKILL)  # the parent ended before the call
+    """Let the kernel kill this process when the test that started it ends."""
+    parent.die_with_parent(int(os.environ.get(PARENT, "-1")))
 
 
 def send_reply(reply: Message) -> None:

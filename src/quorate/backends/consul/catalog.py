@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote
 
 from quorate.backends.consul.service import Consul
-from quorate.backends.consul.wire import Answer, Connection
+from quorate.backends.consul.wire import AgentConnection, Answer
 from quorate.client.flow import Flow, Pause
 from quorate.errors import ConnectionLost, InvalidArgument, NoQuorum, QuorateError, Rejected
 
@@ -184,11 +184,11 @@ class Catalog:
         entries.sort(key=lambda entry: entry["Service"]["ModifyIndex"])
         return [record for entry in entries if (record := _record(entry)) is not None]
 
-    def connection(self) -> Connection:
+    def connection(self) -> AgentConnection:
         """Return a connection for :meth:`wait`, which another thread can interrupt."""
-        return Connection(self._consul.agents, leaves=False)
+        return AgentConnection(self._consul.agents, leaves=False)
 
-    def wait(self, connection: Connection, service: str | None, seen: tuple[int, ...]) -> tuple[int, ...]:
+    def wait(self, connection: AgentConnection, service: str | None, seen: tuple[int, ...]) -> tuple[int, ...]:
         """Block for a while, until the version of a service, or of all, differs from ``seen``. Return the version."""
         self._check_open()
         path = "/v1/health/state/critical" if service is None else _health_path(service)

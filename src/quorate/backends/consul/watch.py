@@ -10,7 +10,7 @@ import time
 from typing import Final, final
 
 from quorate.backends.consul.names import path_of, request_of, rows_of
-from quorate.backends.consul.wire import Agents, Connection
+from quorate.backends.consul.wire import AgentConnection, Agents
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
@@ -34,7 +34,7 @@ class ConsulWatch:
         self._end = end
         self._feed = feed
         self._alive = Slot(True)  # taken by the call that ends it
-        self._connection = Connection(agents, leaves=False)
+        self._connection = AgentConnection(agents, leaves=False)
         siblings.add(self)
 
     def begin(self) -> None:

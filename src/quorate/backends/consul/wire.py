@@ -31,7 +31,7 @@ from quorate.errors import (
     Rejected,
 )
 
-__all__ = ["Agents", "Answer", "Connection"]
+__all__ = ["AgentConnection", "Agents", "Answer"]
 
 THREADS_MAX: Final = 32
 """The most concurrent requests without watches."""
@@ -69,7 +69,7 @@ def _error_of(status: int, details: str) -> QuorateError:
 
 
 @final
-class Connection:
+class AgentConnection:
     """A connection to the current agent. One thread sends requests, and any thread may interrupt them."""
 
     def __init__(self, agents: Agents, *, leaves: bool = True) -> None:
@@ -172,7 +172,7 @@ def _is_readable(sock: socket.socket) -> bool:
 _Job: TypeAlias = "tuple[Reply[Answer], str, str, Any] | Callable[[], Any]"
 
 
-def _run(connection: Connection, reply: Reply[Answer], method: str, path: str, body: Any) -> None:
+def _run(connection: AgentConnection, reply: Reply[Answer], method: str, path: str, body: Any) -> None:
     try:
         answer = connection.ask(method, path, body)
     except QuorateError as error:
@@ -262,7 +262,7 @@ class Agents:
             threading.Thread(target=self._work, name="quorate-consul", daemon=True).start()
 
     def _work(self) -> None:
-        connection = Connection(self)
+        connection = AgentConnection(self)
         job = self._next_job()
         while job is not None:
             own = self._own.jobs = []

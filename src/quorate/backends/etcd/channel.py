@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, final
 
-from quorate.backends.etcd.wire import Connection
+from quorate.backends.etcd.wire import MemberConnection
 from quorate.backends.reply import Reply, failed
 from quorate.errors import NoQuorum
 
@@ -17,7 +17,7 @@ class Channel:
     """Sends requests to the member that is in use. Methods may be called from any thread."""
 
     def __init__(self, shown: str) -> None:
-        self.connection: Connection | None = None
+        self.connection: MemberConnection | None = None
         self.trouble = ""  # why there is no connection, for users
         self.revision = 0  # of the latest write of this client
         self._shown = shown

@@ -24,7 +24,7 @@ from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.slot import Slot
 
-__all__ = ["Call", "Connection", "Status"]
+__all__ = ["Call", "Http2Connection", "Status"]
 
 CONNECT_SECONDS: Final = 5.0
 WINDOW_BYTES: Final = 1 << 30
@@ -67,7 +67,7 @@ class Call:
     ``on_message`` is called with each message, and ``on_end`` once, with an error or None.
     """
 
-    def __init__(self, connection: Connection, path: bytes, on_message: OnMessage, on_end: OnEnd) -> None:
+    def __init__(self, connection: Http2Connection, path: bytes, on_message: OnMessage, on_end: OnEnd) -> None:
         self.path: Final = path
         self.number = 0  # the number of its stream, or 0 before it was sent
         self.window = 0  # the bytes that the server accepts in this stream
@@ -110,7 +110,7 @@ Task: TypeAlias = "tuple[Call, bytes, bool] | Callable[[], Any]"
 
 
 @final
-class Connection:
+class Http2Connection:
     """A connection and its thread. Any thread may call the methods, and only `close` blocks.
 
     ``on_failure`` is called once with the reason if the connection ends without `close`.

@@ -17,7 +17,7 @@ from typing import Any, Final, final
 from quorate.backends.etcd.channel import Channel
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.watch import WatchSet, WatchStream
-from quorate.backends.etcd.wire import PROXY_ADVICE, Connection, message
+from quorate.backends.etcd.wire import PROXY_ADVICE, MemberConnection, message
 from quorate.backends.reply import Reply
 from quorate.backends.service import Use
 from quorate.engine.slot import Slot
@@ -68,7 +68,7 @@ class Lease:
         # etcd counts from the arrival of the renewal, and a new leader restarts the time.
         return self._confirmed + self.ttl * (1 - MARGIN_SHARE)
 
-    def renew(self, connection: Connection, now: float) -> float:
+    def renew(self, connection: MemberConnection, now: float) -> float:
         """Open or renew the lease if it is due. Return when to call again."""
         if now < self._next:
             return self._next
@@ -189,7 +189,7 @@ class Keeper:
             threading.Thread(target=self._keep, name="quorate-etcd", daemon=True).start()
         return lease
 
-    def warn_of_proxy(self, connection: Connection) -> None:
+    def warn_of_proxy(self, connection: MemberConnection) -> None:
         """Explain once why no lease can be renewed."""
         if self.checks_renewals:
             self.checks_renewals = False

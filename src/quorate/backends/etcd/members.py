@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate.backends.etcd.wire import Connection, message
+from quorate.backends.etcd.wire import MemberConnection, message
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
@@ -35,20 +35,20 @@ class Members:
         if self._context is not None:
             self._context.set_alpn_protocols(["h2"])
 
-    def probe(self, connection: Connection) -> Reply[Any]:
+    def probe(self, connection: MemberConnection) -> Reply[Any]:
         """Send a read that only a voting member with a leader answers."""
         return connection.ask("KV/Range", message["RangeRequest"](key=self._readable_key))
 
-    def connect(self, timeout: float, on_failure: Callable[[], None]) -> Connection:
+    def connect(self, timeout: float, on_failure: Callable[[], None]) -> MemberConnection:
         """Ask all members, and return a connection to the first one with a leader. Blocks."""
         deadline = time.monotonic() + timeout
-        answers: queue.SimpleQueue[tuple[Connection, Reply[Any]]] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[tuple[MemberConnection, Reply[Any]]] = queue.SimpleQueue()
         asked = []
         chosen = None
         trouble = "it has not answered"
         try:
             for host, port in self._url.hosts:
-                connection = Connection(host, port, self._context, on_failure)
+                connection = MemberConnection(host, port, self._context, on_failure)
                 asked.append(connection)
                 carry(self._greet(connection), no_pause).then(functools.partial(_collect, answers, connection))
             for _ in asked:
@@ -83,7 +83,7 @@ class Members:
                 "that two clients hold a lock; upgrade to 3.4.31, 3.5.13 or later, or add check_version=no to the URL"
             )
 
-    def _greet(self, connection: Connection) -> Flow[None]:
+    def _greet(self, connection: MemberConnection) -> Flow[None]:
         """Log in if the URL has a user, and check that the member can be used."""
         if self._url.user is not None:
             request = message["AuthenticateRequest"](name=self._url.user, password=self._url.password or "")
@@ -107,5 +107,5 @@ class Members:
         connection.version = member.version
 
 
-def _collect(answers: queue.SimpleQueue[Any], connection: Connection, reply: Reply[Any]) -> None:
+def _collect(answers: queue.SimpleQueue[Any], connection: MemberConnection, reply: Reply[Any]) -> None:
     answers.put((connection, reply))

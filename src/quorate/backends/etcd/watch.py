@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.backends.etcd.channel import Channel
-from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, Connection, message, range_request, row_of
+from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, MemberConnection, message, range_request, row_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import Feed, KeyRow
 from quorate.engine.slot import Slot
@@ -146,7 +146,7 @@ class WatchStream:
     watches are created one at a time, and each gets the id of the next confirmation.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: MemberConnection) -> None:
         self._connection = connection
         self._watches: dict[int, EtcdWatch] = {}
         self._ids: dict[EtcdWatch, int] = {}
@@ -162,7 +162,7 @@ class WatchStream:
         """Cancel a watch that has ended."""
         self._connection.soon(lambda: self._cancel(watch))
 
-    def check(self, now: float, probe: Callable[[Connection], Reply[Any]]) -> None:
+    def check(self, now: float, probe: Callable[[MemberConnection], Reply[Any]]) -> None:
         """Give up the connection if a missing confirmation holds up all new watches. ``probe`` sends a read."""
         requested = self._requested
         if requested is not None and now - requested > CREATE_SECONDS:

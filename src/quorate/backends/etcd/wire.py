@@ -31,7 +31,7 @@ try:
 except ImportError as error:
     raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
-__all__ = ["CREATE", "DELETED", "MOD", "PROXY_ADVICE", "Connection", "message", "range_request", "row_of"]
+__all__ = ["CREATE", "DELETED", "MOD", "PROXY_ADVICE", "MemberConnection", "message", "range_request", "row_of"]
 
 # The messages and fields of etcd's rpc.proto and kv.proto that this package uses.
 
@@ -168,7 +168,7 @@ def _error_of(status: Status) -> QuorateError:
 
 
 @final
-class Connection:
+class MemberConnection:
     """A connection to one member. Methods may be called from any thread."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext | None, on_failure: Callable[[], None]) -> None:
@@ -177,7 +177,7 @@ class Connection:
         self.has_user = False
         self.why = ""  # the reason for which it failed, or empty
         self._on_failure = on_failure
-        self._line = http2.Connection(host, port, context, [(b"hasleader", b"true")], self.fail)
+        self._line = http2.Http2Connection(host, port, context, [(b"hasleader", b"true")], self.fail)
 
     def log_in(self, token: str) -> None:
         """Send a token with all later requests."""

@@ -35,7 +35,7 @@ from quorate.backends.zookeeper.wire import Handler
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
 
-__all__ = ["RENEWAL_SHARE", "Connection", "too_short"]
+__all__ = ["RENEWAL_SHARE", "SessionConnection", "too_short"]
 
 RENEWAL_SHARE: Final = 1 / 12
 MARGIN_SHARE: Final = 1 / 3
@@ -94,7 +94,7 @@ def too_short(wanted: float, minimum: float) -> LimitExceeded:
 
 
 @final
-class Connection:
+class SessionConnection:
     """A kazoo client and its session. It connects to other servers as long as the session lives.
 
     ``client`` must not be started yet. ``report`` is that of :meth:`quorate.backends.service.Service.open`.

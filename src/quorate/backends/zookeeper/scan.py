@@ -18,7 +18,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
-from quorate.backends.zookeeper.connection import Connection
+from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.client.flow import Flow
@@ -37,13 +37,13 @@ TALLY: Final = ".t1"
 _log = logging.getLogger("quorate.backends")
 
 
-def _is_behind(connection: Connection, namespace: Namespace) -> bool:
+def _is_behind(connection: SessionConnection, namespace: Namespace) -> bool:
     """Return whether another session of the client has written something that this one's server may not have."""
     return bool(connection.client.last_zxid < namespace.revision)
 
 
 def read_keys(
-    connection: Connection, namespace: Namespace, keys: Sequence[bytes], *, fresh: bool, stamped: bool
+    connection: SessionConnection, namespace: Namespace, keys: Sequence[bytes], *, fresh: bool, stamped: bool
 ) -> Flow[Found]:
     """See :meth:`quorate.backends.service.Session.get`. It runs in the thread of the connection."""
     fresh = fresh or _is_behind(connection, namespace)
@@ -75,7 +75,7 @@ def read_keys(
 class Scan:
     """One read of a range. Its flows run in the thread of the connection."""
 
-    def __init__(self, connection: Connection, namespace: Namespace, start: bytes, end: bytes) -> None:
+    def __init__(self, connection: SessionConnection, namespace: Namespace, start: bytes, end: bytes) -> None:
         self._connection = connection
         self._namespace = namespace
         self._start = start

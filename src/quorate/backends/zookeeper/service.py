@@ -23,7 +23,7 @@ from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Session, Use
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
-from quorate.backends.zookeeper.connection import RENEWAL_SHARE, Connection, too_short
+from quorate.backends.zookeeper.connection import RENEWAL_SHARE, SessionConnection, too_short
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import PAGE_ROWS
 from quorate.backends.zookeeper.session import REQUEST_BYTES, ZooKeeperSession
@@ -89,7 +89,7 @@ class ZooKeeper:
             self._context.load_default_certs()
             self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._namespace = Namespace(url.namespace)
-        self._connections: set[Connection] = set()
+        self._connections: set[SessionConnection] = set()
         self._closed = threading.Event()
         self._renewer: threading.Thread | None = None
 
@@ -114,7 +114,7 @@ class ZooKeeper:
     def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
         if ttl < TTL_MIN:
             return failed(too_short(ttl, 4.0))
-        connection = Connection(self._new_client(ttl), ttl, report, self._url.shown)
+        connection = SessionConnection(self._new_client(ttl), ttl, report, self._url.shown)
         self._connections.add(connection)
         connection.ended.then(lambda _: self._connections.discard(connection))
         if self._renewer is None:
@@ -122,7 +122,7 @@ class ZooKeeper:
             self._renewer.start()
         return carry(self._session_of(connection), no_pause)
 
-    def _session_of(self, connection: Connection) -> Flow[Session]:
+    def _session_of(self, connection: SessionConnection) -> Flow[Session]:
         try:
             yield connection.opened
         except LimitExceeded:

@@ -10,7 +10,7 @@ from typing import Any, Final, final
 
 from quorate.backends.reply import Reply, failed
 from quorate.backends.service import Committed, Feed, Found, KeyRow, Write
-from quorate.backends.zookeeper.connection import Connection
+from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import path_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import Scan, read_keys
@@ -28,7 +28,7 @@ REQUEST_BYTES: Final = 1_000_000
 class ZooKeeperSession:
     """See :class:`~quorate.backends.service.Session`. ``acl`` is that of :class:`Writer`."""
 
-    def __init__(self, connection: Connection, namespace: Namespace, acl: list[Any]) -> None:
+    def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any]) -> None:
         self.id: Final = connection.id
         self.soon: Final = connection.soon
         self.close: Final = connection.close

@@ -11,7 +11,7 @@ from kazoo.protocol.states import EventType, WatchedEvent
 
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, KeyRow
-from quorate.backends.zookeeper.connection import Connection
+from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import WINDOW
@@ -32,7 +32,9 @@ class ZooKeeperWatch:
     the rows are those at the time of the last answer.
     """
 
-    def __init__(self, connection: Connection, namespace: Namespace, start: bytes, end: bytes, feed: Feed) -> None:
+    def __init__(
+        self, connection: SessionConnection, namespace: Namespace, start: bytes, end: bytes, feed: Feed
+    ) -> None:
         self.stopped = False
         self._connection = connection
         self._start = start

@@ -24,7 +24,7 @@ from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, 
 from kazoo.security import make_acl
 
 from quorate.backends.service import Committed, KeyRow, Write
-from quorate.backends.zookeeper.connection import Connection
+from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import TAG, TALLY, read_keys
@@ -47,7 +47,7 @@ class Writer:
     ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root.
     """
 
-    def __init__(self, connection: Connection, namespace: Namespace, acl: list[Any]) -> None:
+    def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any]) -> None:
         self._connection = connection
         self._namespace = namespace
         self._acl = acl

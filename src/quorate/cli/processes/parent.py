@@ -7,33 +7,20 @@ trip. When the parent exits, the child reads end-of-file and stops. If the child
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
-import os
-import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from quorate.engine.parent import die_with_parent
 from quorate.errors import QuorateError
 
 __all__ = ["ParentWatch", "die_with_parent"]
 
 ROUND_SECONDS: Final = 0.3
 """The time to wait for a quorum before the status reports that there is none."""
-PR_SET_PDEATHSIG: Final = 1
-
-
-def die_with_parent(parent: int) -> None:
-    """Let the kernel kill this process when its parent exits, even if this process is stopped (Linux only)."""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError, AttributeError):
-            ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os.kill(os.getpid(), signal.SIGKILL)  # the parent exited before this call
 
 
 class ParentWatch:
