@@ -5,6 +5,9 @@ pip install '.[docs]' && sphinx-build -W -n docs docs/_build
 
 from __future__ import annotations
 
+import re
+from typing import Any
+
 from quorate import __version__
 
 project = "Quorate"
@@ -27,3 +30,12 @@ python_use_unqualified_type_names = True
 # Types that have no page here: of the standard library (whose pages would need the network), and type variables.
 # The page on raft is written by hand, in tables, so that its names are no targets.
 nitpick_ignore_regex = [("py:.*", r"(?!quorate\.).*"), ("py:.*", r"quorate\.raft\..*")]
+
+
+def link_results_as_files(app: Any, page: str, source: list[str]) -> None:
+    """The files of bench/results are not pages of the manual, so links to them become downloads."""
+    source[0] = re.sub(r"\]\(((?:\.\./)+bench/results/[\w-]+\.md)\)", r"](path:\1)", source[0])
+
+
+def setup(app: Any) -> None:
+    app.connect("source-read", link_results_as_files)

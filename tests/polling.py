@@ -9,9 +9,9 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def until(condition: Callable[[], T | None], seconds: float = 60.0) -> T:
+def until(condition: Callable[[], T | None], timeout: float = 60.0) -> T:
     """Wait until a condition returns a true value, and return that value."""
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + timeout
     pause = 0.002
     while not (result := condition()):
         assert time.monotonic() < deadline, "the condition did not come true in time"

@@ -165,7 +165,9 @@ def test_put_many_gives_each_pair_its_own_revision(client: Any) -> None:
 
 
 def test_put_many_reports_the_outcome_of_each_pair(client: Any) -> None:
-    with pytest.raises(LimitExceeded, match=r"(VALUE_BYTES|takes .* bytes).*2 of 3 pairs.*pair 1") as caught:
+    with pytest.raises(
+        LimitExceeded, match=r"(VALUE_BYTES|allows .* bytes|too large for).*2 of 3 pairs.*pair 1"
+    ) as caught:
         client.put_many([("a", b"1"), ("b", bytes(2 << 20)), ("c", b"3")])
     outcomes = caught.value.outcomes
     assert outcomes is not None
@@ -216,18 +218,18 @@ def test_write_with_a_lost_fence_is_rejected(client: Any) -> None:
         (lambda c: c.get("k", consistency="maybe"), "'linearizable' or 'local'"),
         (lambda c: c.range("a", prefix="b"), "not both"),
         (lambda c: c.range(limit=-1), "limit"),
-        (lambda c: c.increment("k", 1 << 63), "64 bits"),
-        (lambda c: c.increment("k", 1.5), "64 bits"),
+        (lambda c: c.increment("k", 1 << 63), "64-bit integer"),
+        (lambda c: c.increment("k", 1.5), "64-bit integer"),
         (lambda c: c.compare_and_set("k", b"", -1), "mod_revision"),
-        (lambda c: c.submit("put"), "no operation"),
-        (lambda c: c.transaction().when(True), "no condition"),
-        (lambda c: c.transaction().then(op.missing("k")), "no operation"),
-        (lambda c: c.transaction().then(op.compare_and_set("k", b"", 0)).commit(), "stands alone"),
+        (lambda c: c.submit("put"), "invalid operation"),
+        (lambda c: c.transaction().when(True), "invalid condition"),
+        (lambda c: c.transaction().then(op.missing("k")), "invalid operation"),
+        (lambda c: c.transaction().then(op.compare_and_set("k", b"", 0)).commit(), "cannot be part of a transaction"),
         (lambda c: c.transaction().then(op.put("k", b""), op.delete("k")).commit(), "twice|more than once"),
-        (lambda c: c.submit(op.get("k")), "part of a transaction"),
+        (lambda c: c.submit(op.get("k")), "works only in a transaction"),
         (lambda c: c.put_many([("k", "text")]), "encode"),
         (lambda c: c.namespace(""), "cannot be empty"),
-        (lambda c: c.add_member("", "127.0.0.1:1"), "named by a str"),
+        (lambda c: c.add_member("", "127.0.0.1:1"), "invalid member name"),
     ],
 )
 def test_invalid_arguments_are_refused_before_anything_is_sent(client: Any, wrong: Any, message: str) -> None:

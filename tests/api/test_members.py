@@ -93,7 +93,7 @@ def test_invalid_membership_changes_are_refused() -> None:
             lambda: client.transfer_leadership(""),
             lambda: client.replace_member("local", "", "127.0.0.1:1"),
         ):
-            with pytest.raises(InvalidArgument, match="named by a str"):
+            with pytest.raises(InvalidArgument, match="invalid member name"):
                 wrong()
         with pytest.raises(ConfigError, match="invalid address"):
             client.add_member("b", "nowhere")

@@ -77,7 +77,7 @@ class Committed:
     def results(self) -> tuple[Any, ...]:
         """The result of each operation. Raises Rejected if they were too long to keep for a retry."""
         if self._results is None:
-            raise Rejected(f"done at revision {self.revision}, but what it read is not kept any more; read it again")
+            raise Rejected(f"applied at revision {self.revision}, but its results were not kept; read the keys again")
         return self._results
 
     def __bool__(self) -> bool:
@@ -101,7 +101,7 @@ class TransactionParts:
                 hint = (
                     "compare something, as op.version(key) == 0" if kind is not Operation else "as op.put(key, value)"
                 )
-                raise InvalidArgument(f"{part!r} is no {kind.__name__.lower()}: write {hint}")
+                raise InvalidArgument(f"invalid {kind.__name__.lower()} {part!r}: write {hint}")
             to.append(part)
 
     def __repr__(self) -> str:
@@ -110,7 +110,7 @@ class TransactionParts:
 
 def _is_local(consistency: str) -> bool:
     if consistency not in CONSISTENCIES:
-        raise InvalidArgument(f"consistency is {' or '.join(map(repr, CONSISTENCIES))}, not {consistency!r}")
+        raise InvalidArgument(f"invalid consistency {consistency!r}: expected {' or '.join(map(repr, CONSISTENCIES))}")
     return consistency == "local"
 
 
@@ -170,7 +170,7 @@ class Core:
     ) -> Flow[T]:
         """Apply one operation."""
         if not isinstance(operation, Operation):
-            raise InvalidArgument(f"{operation!r} is no operation: make one as op.put(key, value)")
+            raise InvalidArgument(f"invalid operation {operation!r}: expected one such as op.put(key, value)")
         head: dict[str, Any] = {}
         if if_fence is not None:
             head["fence"] = fence_of(if_fence, self.prefix)
@@ -324,7 +324,7 @@ class Core:
         local = _is_local(consistency)
         first, last = range_of(start, end, prefix, self.prefix)
         if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit < 1 << 32:
-            raise InvalidArgument(f"a limit is an integer from 0 (none) to 2**32 - 1, not {limit!r}")
+            raise InvalidArgument(f"invalid limit {limit!r}: expected an integer from 0 (none) to 2**32 - 1")
         found = Found()
         while True:
             piece = yield from self.backend.range(
@@ -354,7 +354,7 @@ class Core:
             except (RequestTimeout, Overloaded) as error:
                 # A leader that has just lost its majority does not know yet.
                 if left <= 0:
-                    raise NoQuorum("nobody could decide within the time; a majority of the members must run") from error
+                    raise NoQuorum("no leader answered in time; a majority of the members must run") from error
             yield Pause(0.02)
 
     # Sessions
@@ -362,10 +362,10 @@ class Core:
     def open_session(self, ttl: float, label: str, timeout: float | None) -> Flow[ClientSession]:
         """Open a separate session."""
         if not isinstance(label, str) or len(label.encode(errors="replace")) > LABEL_BYTES_MAX:
-            raise InvalidArgument(f"a label is text of at most {LABEL_BYTES_MAX} bytes, not {label!r}")
+            raise InvalidArgument(f"invalid label {label!r}: expected text of at most {LABEL_BYTES_MAX} bytes")
         limit = seconds(ttl)
         if not limit:
-            raise InvalidArgument("a ttl is a number of seconds above 0")
+            raise InvalidArgument(f"invalid ttl {ttl!r}: expected a number of seconds above 0")
         return self.backend.open_session(limit, label, self.seconds(timeout))
 
     def on_lost(self, client_session: ClientSession, callback: Callable[[], Any]) -> Callable[[], None]:
@@ -419,4 +419,4 @@ class Core:
 
 def _name_of_member(name: str) -> None:
     if not isinstance(name, str) or not name:
-        raise InvalidArgument(f"a member is named by a str, not {name!r}")
+        raise InvalidArgument(f"invalid member name {name!r}: expected a str that is not empty")

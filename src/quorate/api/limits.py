@@ -43,7 +43,7 @@ def read(backend: Backend, timeout: float) -> Flow[dict[str, int]]:
     while True:
         status = yield from backend.status(max(deadline - time.monotonic(), 0.0))
         if "limits" not in status:
-            raise Unsupported("the node runs release 0.1, which does not tell its limits; upgrade it first")
+            raise Unsupported("the node runs release 0.1, which does not report its limits; upgrade it first")
         if status["applied"] >= revision:
             found = status["limits"]  # an older node has fewer
             return {each.name.lower(): found[str(int(each))] for each in Limit if str(int(each)) in found}

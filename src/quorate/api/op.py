@@ -83,18 +83,18 @@ class Operation(Generic[T]):
     def command(self, prefix: bytes, **head: Any) -> bytes:
         """Return the operation as a command of its own. ``head`` has the fence, the session and ``owned``."""
         if self._command is None:
-            raise InvalidArgument(f"{self!r} is a part of a transaction; alone it is the client's {self._name}()")
+            raise InvalidArgument(f"{self!r} works only in a transaction; outside one, call client.{self._name}()")
         return self._command(prefix, **head)
 
     def outcome(self, result: Result) -> T:
         """Return the result of the operation from a successful answer of the store."""
-        assert self._outcome is not None, "only what has a command is asked for its outcome"
+        assert self._outcome is not None, "only an operation with a command has an outcome"
         return self._outcome(result)
 
     def part(self, prefix: bytes) -> bytes:
         """Return the operation as a part of a transaction."""
         if self._part is None:
-            raise InvalidArgument(f"{self!r} stands alone; inside a transaction say it by when() and then()")
+            raise InvalidArgument(f"{self!r} cannot be part of a transaction; use when() and then()")
         return self._part(prefix)
 
     def part_outcome(self, found: Any) -> Any:
@@ -176,7 +176,7 @@ def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
     """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum."""
     key_of(key)
     if isinstance(by, bool) or not isinstance(by, int) or not -_INT64 <= by < _INT64:
-        raise InvalidArgument(f"increment adds an integer of 64 bits, not {by!r}")
+        raise InvalidArgument(f"invalid increment {by!r}: expected a 64-bit integer")
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
         return commands.increment(key_of(key, prefix), by, owned=owned, **head)
@@ -216,7 +216,7 @@ def get(key: Key) -> Operation[KeyValue | None]:
 
     def found(value: Any) -> KeyValue | None:
         if value is False:
-            raise LimitExceeded(f"the results of the transaction are too long for {key!r}; read it by itself")
+            raise LimitExceeded(f"the results of the transaction are too long for {key!r}; read it separately")
         kept: KeyValue | None = value
         return kept
 
@@ -231,7 +231,7 @@ def range(start: Key = "", end: Key = "", *, prefix: Key | None = None, limit: i
     def found(value: Any) -> list[KeyValue]:
         rows, more = value
         if more and not (most and len(rows) == most):
-            raise LimitExceeded("the results of the transaction are too long for this range; read it by itself")
+            raise LimitExceeded("the results of the transaction are too long for this range; read it separately")
         kept: list[KeyValue] = rows
         return kept
 
@@ -265,7 +265,7 @@ class Condition:
         return commands.compare(key_of(self._key, prefix), self._target, self._relation, self._operand)
 
     def __bool__(self) -> bool:
-        raise InvalidArgument(f"{self!r} is judged by the cluster; hand it to when(), do not ask it here")
+        raise InvalidArgument(f"{self!r} has no truth value, because the cluster evaluates it; pass it to when()")
 
     def __repr__(self) -> str:
         return f"{self._target}({self._key!r}) {self._relation} {_shown(self._operand)}"
@@ -343,13 +343,13 @@ def missing(key: Key) -> Condition:
     return Condition(key, "version", "==", 0)
 
 
-def _number(operand: object, what: str) -> int:
+def _number(operand: object, field: str) -> int:
     if isinstance(operand, bool) or not isinstance(operand, int) or not 0 <= operand < 2 * _INT64:
-        raise InvalidArgument(f"{what} is an integer from 0 to 2**64 - 1, not {operand!r}")
+        raise InvalidArgument(f"invalid value {operand!r} for {field}: expected an integer from 0 to 2**64 - 1")
     return operand
 
 
 def _limit_of(limit: int) -> int:
     if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit < 1 << 32:
-        raise InvalidArgument(f"a limit is an integer from 0 (none) to 2**32 - 1, not {limit!r}")
+        raise InvalidArgument(f"invalid limit {limit!r}: expected an integer from 0 (none) to 2**32 - 1")
     return limit

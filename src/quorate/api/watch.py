@@ -91,7 +91,7 @@ class WatchedHistory:
                 continue
             if page.compacted:
                 raise Compacted(
-                    f"the changes after revision {self._fetched} are not kept any more; read the keys again, and watch "
+                    f"the changes after revision {self._fetched} are no longer kept; read the keys again, and watch "
                     "from the revision of that read",
                     first_available=page.first_available,
                 )

@@ -64,7 +64,7 @@ class Request(Reply[tuple[int, bytes]]):
 
     def expire(self) -> None:
         if self.turn.take():
-            message = "the request was not sent in time, so that nothing was done"
+            message = "the request was not sent in time, so it had no effect"
             self.fail(NotHappened(message) if self._link.is_reachable else NoQuorum(self._link.explained(message)))
         else:
             super().expire()
@@ -147,7 +147,7 @@ class ServiceSession:
             )
         if not self.is_usable:
             raise SessionLost(
-                f"the session is over: {self.loss or self.state}", outcome=NotHappened("nothing was sent")
+                f"the session has ended: {self.loss or self.state}", outcome=NotHappened("nothing was sent")
             )
         self._requests.append(request)
         if self.is_usable:
@@ -256,7 +256,7 @@ class ServiceSession:
         if self._session is not None:
             self._session.close()  # so that others need not wait until it expires
         for request in self._current:
-            request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been done")))
+            request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been applied")))
         self._refuse()
         lost = SessionLost(f"the session was lost: {why}", outcome=NotHappened("nothing was sent"))
         self.readable.fail(lost)

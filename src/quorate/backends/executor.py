@@ -51,15 +51,15 @@ class Executor:
         needs = needs_of(command)
         for attempt in itertools.count():
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
-            found = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
+            fetched = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:
                 ranges[part] = yield from self._rows_of(part, until)
-            plan = decide(command, {row.key: row for row in found.rows}, ranges)
+            plan = decide(command, {row.key: row for row in fetched.rows}, ranges)
             if command.fence is not None:
                 holder = yield from self.permits.holder(*command.fence, until)
                 if holder is None:
-                    return Result(Status.FENCED, ResultFlag(0), found.revision, 0)
+                    return Result(Status.FENCED, ResultFlag(0), fetched.revision, 0)
                 plan.expected.append(holder)
             if plan.writes or (attempt and len(plan.expected) > 1):
                 done = yield from self.transactions.commit(plan.expected, plan.writes, until)
@@ -68,7 +68,7 @@ class Executor:
                 yield Pause(random.uniform(0, CONFLICT_SECONDS * min(attempt, 50)))
             elif attempt or not needs.keys:
                 # There is nothing to write, and the only row is as new as the request.
-                return plan.result(Committed(found.revision))
+                return plan.result(Committed(fetched.revision))
         raise AssertionError("the loop has no end")
 
     def _delete_range(self, command: Command, until: float) -> Flow[Result]:
@@ -80,15 +80,15 @@ class Executor:
         part = command.part._replace(limit=command.part.limit or DELETE_ROWS)
         half_time = (time.monotonic() + until) / 2
         while True:
-            found = yield from self._rows_of(part, until)
+            fetched = yield from self._rows_of(part, until)
             expected: list[KeyRow] = []
             if command.fence is not None:
                 holder = yield from self.permits.holder(*command.fence, until)
                 if holder is None:
-                    return Result(Status.FENCED, ResultFlag(0), found.revision, 0)
+                    return Result(Status.FENCED, ResultFlag(0), fetched.revision, 0)
                 expected.append(holder)
-            writes = deletions(part, found)
-            count, size, revision = 0, len(writes), found.revision
+            writes = deletions(part, fetched)
+            count, size, revision = 0, len(writes), fetched.revision
             while count < len(writes) and (not count or time.monotonic() < half_time):
                 piece = writes[count : count + size]
                 if size < len(writes):
@@ -106,7 +106,7 @@ class Executor:
                     break
                 count, revision = count + len(piece), done.revision
             if count or not writes:
-                has_more = found.more or count < len(writes)
+                has_more = fetched.more or count < len(writes)
                 return Result(Status.OK, ResultFlag.MORE if has_more else ResultFlag(0), revision, count)
 
     def _rows_of(self, part: Part, until: float) -> Flow[Found]:

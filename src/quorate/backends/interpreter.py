@@ -115,12 +115,12 @@ def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found
         plan.writes.append(Write(part.key, part.value, part.owned, row))
         return None
     if part.operation in (Operation.RANGE, Operation.DELETE_RANGE):
-        found = ranges[part]
+        fetched = ranges[part]
         if part.operation is Operation.RANGE:
-            plan.expected += found.rows
-            return found.rows, found.more
-        plan.writes += deletions(part, found)
-        return len(found.rows)
+            plan.expected += fetched.rows
+            return fetched.rows, fetched.more
+        plan.writes += deletions(part, fetched)
+        return len(fetched.rows)
     assert row is not None, "the rows of all operations except puts were read"
     if part.operation is Operation.GET:
         # A get returns the writes of earlier parts.
@@ -146,10 +146,10 @@ def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found
     return total
 
 
-def deletions(part: Part, found: Found) -> list[Write]:
+def deletions(part: Part, fetched: Found) -> list[Write]:
     """Return the writes that delete the rows of a range."""
-    span = (part.key, found.rows[-1].key + b"\0" if found.more and found.rows else part.end)
-    return [Write(row.key, None, before=row, span=span) for row in found.rows]
+    span = (part.key, fetched.rows[-1].key + b"\0" if fetched.more and fetched.rows else part.end)
+    return [Write(row.key, None, before=row, span=span) for row in fetched.rows]
 
 
 def _number(row: KeyRow) -> int | None:

@@ -83,8 +83,8 @@ class Permits:
         if place is None:
             if not command.waits:
                 # Read the entries first, so that a refused attempt writes nothing.
-                found = yield from self._transactions.range(*directory, until, fresh=True)
-                refusal = _refusal(command, entries_of((yield from self._clear_lost(found.rows))))
+                fetched = yield from self._transactions.range(*directory, until, fresh=True)
+                refusal = _refusal(command, entries_of((yield from self._clear_lost(fetched.rows))))
                 if refusal is not None:
                     return refusal
             key = b"%s%d.%d.%d.%x.%x" % (
@@ -142,11 +142,11 @@ class Permits:
 
     def _force_release(self, command: Command, until: float) -> Flow[Result]:
         while True:
-            found = yield from self._transactions.range(*self._layout.directory(command.name), until, fresh=True)
-            entries = entries_of((yield from self._clear_lost(found.rows)))
+            fetched = yield from self._transactions.range(*self._layout.directory(command.name), until, fresh=True)
+            entries = entries_of((yield from self._clear_lost(fetched.rows)))
             revoked = [entry for entry in entries[: holders_in(entries)] if command.token in (0, entry.token)]
             if not revoked:
-                return _result(Status.NOT_HELD if entries else Status.NOT_FOUND, found.revision)
+                return _result(Status.NOT_HELD if entries else Status.NOT_FOUND, fetched.revision)
             writes = []
             for entry in revoked:
                 writes.append(_deletion(entry.row))
@@ -191,8 +191,8 @@ class Permits:
             return None
         directory, until = self._layout.directory(place.name), deadline + LAST_SECONDS
         while True:
-            found = yield from self._transactions.range(*directory, until)
-            entries = entries_of((yield from self._clear_lost(found.rows)), place.row.key)
+            fetched = yield from self._transactions.range(*directory, until)
+            entries = entries_of((yield from self._clear_lost(fetched.rows)), place.row.key)
             at = next((at for at, entry in enumerate(entries) if entry.row.key == place.row.key), None)
             if at is None:
                 return (yield from self.state_of(acquisition, until))
@@ -207,7 +207,7 @@ class Permits:
                 yield Pause(max(min(RESERVED_SECONDS, deadline - time.monotonic()), 0.0))
                 continue
             deleted = yield from self._await_change(
-                directory if key is None else (key, key + b"\0"), found.revision, deadline
+                directory if key is None else (key, key + b"\0"), fetched.revision, deadline
             )
             if key in deleted and at == 1 and own.capacity == 1:
                 # Only the holder was ahead of this entry, which now has the permit if it still exists.
@@ -228,8 +228,8 @@ class Permits:
         return change.deleted
 
     def _entries(self, name: bytes, until: float) -> Flow[list[Entry]]:
-        found = yield from self._transactions.range(*self._layout.directory(name), until, fresh=True)
-        return entries_of(found.rows)
+        fetched = yield from self._transactions.range(*self._layout.directory(name), until, fresh=True)
+        return entries_of(fetched.rows)
 
     def _revocation(self, acquisition: int, until: float) -> Flow[KeyRow]:
         """Return the row with the reason why an operator revoked an acquisition. It may be absent."""
@@ -237,7 +237,7 @@ class Permits:
         return (yield from self._transactions.get([key], until, fresh=True)).rows[0]
 
     def _clear_lost(self, rows: Sequence[KeyRow]) -> Flow[Sequence[KeyRow]]:
-        """Remove the lost entries of a directory that no client relies on any more. Return the other rows."""
+        """Remove the lost entries of a directory on which no client still relies. Return the other rows."""
         for lost in lost_entries(rows):
             entries = entries_of(rows, lost.row.key)
             was_held = lost in entries[: holders_in(entries)]  # entries only move forward, so the others never were

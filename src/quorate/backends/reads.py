@@ -40,8 +40,8 @@ class Reads:
         if not keys_only and (page := self._link.service.page_rows):
             limit = min(limit or page, page)
         floor = self._floor.revision  # first, because the answer may be from before a later restore
-        found = yield from self._range(start, end, limit, local, timeout, keys_only)
-        return Rows([key_value(row) for row in found.rows], found.more, max(found.revision, floor))
+        fetched = yield from self._range(start, end, limit, local, timeout, keys_only)
+        return Rows([key_value(row) for row in fetched.rows], fetched.more, max(fetched.revision, floor))
 
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
         return len((yield from self._range(start, end, 0, local, timeout, keys_only=True)).rows)
@@ -68,13 +68,13 @@ class Reads:
 
     def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:
         directory = self._layout.directory(name)
-        found = yield from self._read(lambda session: session.range(*directory, limit=0, fresh=True), timeout)
-        return permit_of(name, entries_of(found.rows), limit)
+        fetched = yield from self._read(lambda session: session.range(*directory, limit=0, fresh=True), timeout)
+        return permit_of(name, entries_of(fetched.rows), limit)
 
     def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
         prefix = self._layout.permits
-        found = yield from self._read(
+        fetched = yield from self._read(
             lambda session: session.range(prefix, prefix_end(prefix), limit=0, fresh=True, keys_only=True), timeout
         )
-        names = sorted({self._layout.permit_name(row.key) for row in found.rows if is_entry(row.key)})
+        names = sorted({self._layout.permit_name(row.key) for row in fetched.rows if is_entry(row.key)})
         return [name for name in names if start <= name and (not end or name < end)][: limit or None]

@@ -82,7 +82,7 @@ class Reply(Generic[T]):
             try:
                 callback(self)
             except Exception:  # noqa: PERF203
-                _log.exception("a callback of a reply raised")
+                _log.exception("a callback of a reply raised an exception")
 
     def within(self, seconds: float) -> Reply[T]:
         """Return a reply with the same answer and a timeout."""
@@ -92,7 +92,7 @@ class Reply(Generic[T]):
 
     def expire(self) -> None:
         """Settle the reply after its timeout."""
-        self.fail(RequestTimeout("the service did not answer in time; the request may have been done"))
+        self.fail(RequestTimeout("the service did not answer in time; the request may have been applied"))
 
     def wait(self, timeout: float | None = None) -> T:
         """Return the answer or raise its error; see :class:`~quorate.client.flow.Answer`."""

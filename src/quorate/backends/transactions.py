@@ -56,19 +56,19 @@ class Transactions:
     def _read(self, request: Callable[[Session], Reply[Found]], until: float) -> Flow[Found]:
         while True:
             try:
-                found: Found = yield request(self._alive())
+                fetched: Found = yield request(self._alive())
             except REFUSED:
                 raise
             except (NotHappened, Indeterminate) as error:
                 if time.monotonic() >= until:
                     raise NoQuorum(f"the service could not be read in time: {error}") from error
             else:
-                return found
+                return fetched
             yield Pause(RETRY_SECONDS)
 
     def _alive(self) -> Session:
         if self.loss is not None:
-            raise SessionLost(f"the session was lost: {self.loss}", outcome=Indeterminate("it may have been done"))
+            raise SessionLost(f"the session was lost: {self.loss}", outcome=Indeterminate("it may have been applied"))
         return self.session
 
     def commit(
@@ -139,8 +139,8 @@ class Transactions:
     def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
         """Return the result of a transaction that its mark has shown to be committed."""
         keys = [write.key for write in writes if write.value is not None]
-        found = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
-        rows = {row.key: row for row in found.rows}
+        fetched = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
+        rows = {row.key: row for row in fetched.rows}
         return Committed(mark.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
 
     def _delete_without_mark(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
@@ -175,6 +175,8 @@ class Transactions:
                 return None
             (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
             if not row.exists:
-                raise SessionLost("the service has ended the session", outcome=Indeterminate("it may have been done"))
+                raise SessionLost(
+                    "the service has ended the session", outcome=Indeterminate("it may have been applied")
+                )
             self._mark = row
             return row if row.value == lost.value else None

@@ -22,7 +22,7 @@ __all__ = ["Writes"]
 def _outcome_of(lost: SessionLost) -> QuorateError:
     """Return the error for a caller that did not choose the session. SessionLost would mislead that caller."""
     kind = NotHappened if isinstance(lost.outcome, NotHappened) else Indeterminate
-    return kind(f"the client's session was lost on the way: {lost}")
+    return kind(f"the client's session was lost during the request: {lost}")
 
 
 @final

@@ -196,7 +196,7 @@ cdef cppclass Client:
     uint32_t waiting         # those of them that are parked until something happens
     uint64_t requests        # that it has sent
     uint64_t large_bytes     # of unanswered large commands (large_writes.pxi)
-    uint64_t large_since     # it is not read from since then, because of them; 0: it is
+    uint64_t large_since     # reading has been paused since then because of them; 0: not paused
     uint64_t others_requests # that other clients had sent by then
     uint64_t rest_until      # it leaves time for others
     cbool closed             # the connection ended: answers are dropped
@@ -221,8 +221,8 @@ cdef cppclass Clients:
     vector[Client *] slots       # of a fixed size; read by a forked child too
     vector[uint32_t] generations # of the slots
     vector[uint32_t] free        # slots
-    vector[Request *] requests   # for the next step, one reference each; those before `taken` are gone
-    size_t taken
+    vector[Request *] requests   # for the next step, one reference each; those before `first_request` are gone
+    size_t first_request
     deque[Request *] urgent      # the same, for kinds that need no majority: taken however many requests are pending
     vector[uint32_t] unsent      # slots with new output
     vector[uint32_t] scheduled   # slots with received frames that are not decoded yet
@@ -248,7 +248,7 @@ cdef cppclass Batch:
     uint64_t expires_at
     cbool read
     uint64_t forwarded       # id of the leader that has it and has not answered; 0: it was not forwarded
-    cbool in_doubt           # that leader does not lead any more; its answer may still come
+    cbool in_doubt           # that node is no longer the leader; its answer may still come
     cbool reserve            # every command frees something, so it may use the reserve of the log
 
 # A request whose log entry is known.
@@ -280,7 +280,7 @@ cdef cppclass Applied:
     sink results                     # of one batch; its memory is used again
     vector[size_t] result_ends
 
-# disk.pxi: writes on their way to the log
+# disk.pxi: writes that wait for the log
 
 # What a step wants written, until the log has accepted it.
 cdef cppclass PendingWrite:
@@ -444,16 +444,16 @@ cdef cppclass Processes:
     unordered_map[uint64_t, uint32_t] owners  # session -> slot of its process
     uint32_t exited               # slots that wait to be forgotten
     uint32_t watched              # slots of processes that live
-    ordered_set[uint64_t] orphans # sessions whose process has exited, until the store does not have them any more
+    ordered_set[uint64_t] orphans # sessions whose process has exited, until the store removes them
     uint64_t next_check           # when their end is proposed again
     uint64_t exits                # counter
 
-# members.pxi, member_changes.pxi, member_requests.pxi, store_version.pxi: who is a member
+# members.pxi, member_changes.pxi, member_requests.pxi, store_version.pxi: the members
 
 # A change of the members or a transfer of leadership that this node, as the leader, works on.
 cdef cppclass MembershipTask:
     Request *request              # one reference
-    cbool proposed                # to the core. A change that the leader makes by itself comes first.
+    cbool proposed                # to the core. The leader's own changes come first.
     cbool appended                # to the log, with this index and term
     uint64_t index
     uint64_t term
@@ -582,7 +582,7 @@ cdef cppclass Snapshots:
     SnapshotWorker transfer
     pthread_mutex_t lock
     deque[SnapshotJob *] done     # under the lock
-    int has_done                  # atomic: the loop looks at this first
+    int has_done                  # atomic: the loop checks this first
 
     # The newest snapshot.
     uint64_t index
@@ -623,7 +623,7 @@ cdef cppclass Snapshots:
 cdef struct Follower:
     uint64_t id
     uint64_t match_index
-    uint64_t heard_at             # 0: nothing came from it in this term
+    uint64_t heard_at             # 0: no message from it in this term
     bint learner
 
 # What other threads may see; written at the end of each turn.

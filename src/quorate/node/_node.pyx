@@ -245,7 +245,7 @@ from quorate.raft._raft import decode_configuration
 include "payload.pxi"           # numbers and texts in frames
 include "loop_state.pxi"        # ids, failures, and events for later
 include "answers.pxi"           # outcomes and results of requests
-include "disk.pxi"              # writes on their way to the log
+include "disk.pxi"              # writes that wait for the log
 include "processes.pxi"         # sessions end when their process exits
 
 include "resolver.pxi"          # finding the address of a member
@@ -257,9 +257,9 @@ include "peer_input.pxi"        # receiving
 include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
 include "snapshot_files.pxi"    # the two threads that write and read snapshots
 include "snapshots.pxi"         # when a snapshot is due, sent or installed
-include "status.pxi"            # what others may see of the loop
+include "status.pxi"            # status and statistics
 
-include "topology.pxi"          # what clients are told of leader and members
+include "topology.pxi"          # the message that names the leader and the members
 include "client_slots.pxi"      # slots for the connections of clients
 include "large_writes.pxi"      # a client with large values leaves time for others
 include "client_output.pxi"     # answers to clients, and the memory of unread ones
@@ -267,9 +267,9 @@ include "rights.pxi"            # what a client may do
 include "clients.pxi"           # accepting clients, and receiving their requests
 include "backups.pxi"           # a snapshot that a client reads piece by piece
 
-include "members.pxi"           # who is a member, as the configuration in the log says
+include "members.pxi"           # the members, according to the configuration in the log
 include "store_version.pxi"     # upgrades of the replicated store
-include "member_changes.pxi"    # what the leader is asked to change
+include "member_changes.pxi"    # membership changes and leadership transfers
 include "member_requests.pxi"   # how these requests reach the leader
 
 include "waiters.pxi"           # requests that wait until the store changes

@@ -162,7 +162,7 @@ cdef int flush_clients(Loop *loop, uint64_t now) except -1 nogil:
 
 
 cdef void count_waiter(Request *request, int change) noexcept nogil:
-    """A request was parked (1) or not any more (-1). Thousands of long polls must not keep out the write that ends them."""
+    """Count a request that was parked (1) or unparked (-1). Thousands of long polls must not keep out the write that ends them."""
     cdef Client *client = <Client *>request.owner
     if request.callback != client_request_answered:
         return  # a request of this process

@@ -5,7 +5,7 @@ cdef uint64_t CLIENT_CHECK_US = 500000
 
 
 cdef inline void release_client(Client *client) noexcept nogil:
-    """Give a reference back. The last one frees the client."""
+    """Release a reference. The last one frees the client."""
     client.references -= 1
     if client.references == 0:
         del client
@@ -69,7 +69,7 @@ cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
 
 
 cdef int close_client(Loop *loop, Client *client) except -1 nogil:
-    """Close a connection. The caller has said why, if there was something to say."""
+    """Close a connection. The caller has already sent the reason, if any."""
     cdef Clients *clients = &loop.clients
     cdef Connection *connection = &client.connection
     cdef vector[uint8_t] nothing

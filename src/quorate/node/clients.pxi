@@ -5,7 +5,7 @@ connection. All requests of one turn go into the core together, and all answers 
 system call. When a connection ends, the client is forgotten at once and its answers are dropped.
 
 Everything that a client can use is limited and counted: connections, unanswered requests, bytes of a frame, time for the rest
-of it, output that it does not read. A client above a limit is first not read from, so that it waits by itself. Only one that
+of it, output that it does not read. The node stops reading from a client above a limit, which slows it down. Only a client that
 does not read its answers is disconnected (client_output.pxi).
 """
 
@@ -318,7 +318,7 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
         request_answer(request, OUTCOME_OVERLOADED, 0, loop.raft.term, loop.raft.leader, NULL)
     elif is_urgent(header.kind, body) and clients.urgent.size() < CLIENT_REQUESTS_OF_ALL:
         clients.urgent.push_back(request)
-    elif loop.requests.pending + clients.requests.size() - clients.taken >= CLIENT_REQUESTS_OF_ALL + <size_t> (
+    elif loop.requests.pending + clients.requests.size() - clients.first_request >= CLIENT_REQUESTS_OF_ALL + <size_t> (
         CLIENT_REQUESTS_OF_ALL // 8 if request_frees(request) else 0
     ):
         clients.counters[CLIENT_OVERLOADED] += 1
@@ -348,17 +348,17 @@ cdef Request *next_urgent_request(Loop *loop) noexcept nogil:
 cdef Request *next_client_request(Loop *loop) noexcept nogil:
     """Return the next request, or NULL."""
     cdef Clients *clients = &loop.clients
-    if clients.taken == clients.requests.size():
+    if clients.first_request == clients.requests.size():
         clients.requests.clear()
-        clients.taken = 0
+        clients.first_request = 0
         return NULL
-    clients.taken += 1
-    return clients.requests[clients.taken - 1]
+    clients.first_request += 1
+    return clients.requests[clients.first_request - 1]
 
 
 cdef bint has_client_requests(Loop *loop) noexcept nogil:
     """Return whether requests wait for the next step."""
-    return loop.clients.taken < loop.clients.requests.size()
+    return loop.clients.first_request < loop.clients.requests.size()
 
 
 cdef int continue_clients(Loop *loop) except -1 nogil:
@@ -427,11 +427,12 @@ cdef void close_clients(Loop *loop) noexcept nogil:
     cdef Client *client
     cdef Connection *connection
     cdef size_t i
-    while clients.taken < clients.requests.size():
-        clients.taken += 1
-        request_answer(clients.requests[clients.taken - 1], OUTCOME_STOPPED_BEFORE, 0, loop.raft.term, loop.raft.leader, NULL)
+    while clients.first_request < clients.requests.size():
+        clients.first_request += 1
+        request_answer(clients.requests[clients.first_request - 1], OUTCOME_STOPPED_BEFORE, 0, loop.raft.term,
+                       loop.raft.leader, NULL)
     clients.requests.clear()
-    clients.taken = 0
+    clients.first_request = 0
     while not clients.urgent.empty():
         request_answer(next_urgent_request(loop), OUTCOME_STOPPED_BEFORE, 0, loop.raft.term, loop.raft.leader, NULL)
     for i in range(clients.slots.size()):

@@ -1,4 +1,4 @@
-"""Writes on their way to the thread of the log, and back. The loop never waits for the disk.
+"""Passes writes to the thread of the log, and collects their completions. The loop never waits for the disk.
 
 The log accepts what fits into its queue. The rest waits here, in order, until the log reports that something is durable. A
 commit index alone is worth remembering, but not worth an fdatasync, which would double the cost of a single put. It is written
@@ -107,7 +107,7 @@ cdef int submit_writes(Loop *loop) except -1 nogil:
         submission.count = count
         submission.first_index = write.first_index + write.submitted
         # The core accepts no command that uses space while the disks of a majority are full. Everything else is written as long
-        # as there is room: entries that were on their way, deletes and releases, entries from another leader.
+        # as there is room: entries that were in flight, deletes and releases, entries from another leader.
         submission.essential = True
         status = wal_submit(wal, &submission, &log_ticket)
         if status == WAL_BUSY or status == WAL_FULL:

@@ -1,7 +1,7 @@
 """Large writes leave time for the writes of others.
 
 The log is one sequence, so the write of one client waits for the large commands that are in the log before it. A client
-therefore has only a few large commands on their way. When they are done, the node does not read from this client for as
+therefore has only a few large commands in flight. When they are done, the node does not read from this client for as
 long as they took, if other clients sent requests meanwhile. So these others have at least half of the time to themselves.
 A client that is alone is not held up.
 
@@ -60,7 +60,7 @@ cdef uint64_t rest_deadline(const Clients *clients) noexcept nogil:
 
 
 cdef void end_rests(Clients *clients, uint64_t now) noexcept nogil:
-    """Have each client looked at whose rest is over. Once a turn."""
+    """Queue each client whose rest has ended. Once a turn."""
     cdef size_t i = 0
     cdef Client *client
     while i < clients.resting.size():

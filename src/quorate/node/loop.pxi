@@ -21,7 +21,7 @@ cdef int raise_broken_invariant(Loop *loop) except -1 nogil:
 
 
 cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
-    """Give an event to the core, and do what follows from it, in the order of duty."""
+    """Pass an event to the core, and carry out its update in the required order."""
     cdef Update update
     event.now_us = clock_microseconds()
     if raft_step(loop.core, event, &update) != 0:
@@ -131,7 +131,7 @@ cdef int disarm_commands(Message *message) noexcept nogil:
 
 
 cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
-    """Give everything that was read from a member's connection to the core."""
+    """Pass everything that was read from a member's connection to the core."""
     cdef Event event
     cdef Message message
     cdef int result
@@ -218,7 +218,7 @@ cdef int report_connections(Loop *loop) except -1 nogil:
 
 
 cdef int step_own_events(Loop *loop) except -1 nogil:
-    """Give the core the events that arose from other steps."""
+    """Pass the events that other steps caused to the core."""
     cdef Event event
     while not loop.raft.own_events.empty():
         event = loop.raft.own_events.front()
@@ -307,7 +307,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
 
 
 cdef int loop_run(Loop *loop) except -1 nogil:
-    """Run until the node is told to stop, or until something fails for good."""
+    """Run until the node is told to stop, or until something fails permanently."""
     cdef Event tick
     watch_listeners(&loop.peers)
     tick.type = TICK

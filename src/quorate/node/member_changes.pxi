@@ -1,7 +1,7 @@
 """Changes of the members and transfers of leadership, on the leader.
 
 A change is answered when it is committed and applied and no joint configuration is left of it. One change is in progress at a
-time, and it waits for a change that the leader makes by itself, as when it binds the incarnation of a member. A refusal says
+time, and it waits for the leader's own changes, as when it binds the incarnation of a member. A refusal says
 why.
 """
 
@@ -210,7 +210,7 @@ cdef int take_change(Loop *loop, Request *request, const uint8_t *body, size_t l
 
 
 cdef int propose_change(Loop *loop, uint64_t id) except -1 nogil:
-    """Give a change to the core."""
+    """Pass a change to the core."""
     cdef Event event
     cdef MembershipTask *task = &loop.members.tasks[id]
     task.proposed = True

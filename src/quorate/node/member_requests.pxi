@@ -76,7 +76,7 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         answer(loop, request, OUTCOME_NO_LEADER, 0)
         return 0
     if request.callback == member_request_answered:
-        # The sender finds out who leads, so that no request goes round in circles.
+        # The sender finds out who leads, so that no request is forwarded in a loop.
         answer(loop, request, OUTCOME_NOT_LEADER, 0)
         return 0
     return forward_request(loop, request, body, length)

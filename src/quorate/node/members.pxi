@@ -1,6 +1,6 @@
-"""Who the members are. The table of peers follows the configuration in the log.
+"""The members of the cluster. The table of peers follows the configuration in the log.
 
-What this node is in the cluster follows from that configuration, and from what other members say about a newer one.
+This node's standing follows from that configuration, and from what other members say about a newer one.
 """
 
 cdef enum:
@@ -90,7 +90,7 @@ cdef int follow_member(
 
 
 cdef int follow_configuration(Loop *loop) except -1 nogil:
-    """Make the table of peers that of the configurations in force."""
+    """Update the table of peers from the configurations in force."""
     cdef Core *core = loop.core
     cdef size_t committed = committed_configuration_slot(core)
     cdef size_t newest = core.log.configurations.size() - 1
@@ -219,7 +219,7 @@ cdef int describe_members(Loop *loop, string *out, bint leads) except -1 nogil:
     """Write the answer to REQUEST_MEMBERS.
 
     u64 index of the configuration, u64 leader, u64 last index, u8 joint, u16 members, each: u64 id, u8 + name, u8 + address,
-    u8 flags, u64 incarnation, u64 match index, u64 microseconds since it was heard.
+    u8 flags, u64 incarnation, u64 match index, u64 microseconds since its last message.
     """
     cdef Configuration *configuration = &loop.core.log.configurations.back().second
     cdef vector[uint64_t] ids

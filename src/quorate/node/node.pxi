@@ -1,6 +1,6 @@
 """One run of a node, from what storage found to the end of its thread.
 
-Who frees what: the core belongs to the Raft object, the store to a Replica that readers share and that outlives the run, the
+Ownership: the core belongs to the Raft object, the store to a Replica that readers share and that outlives the run, the
 log to the storage, and the rest to the loop. They are freed in that order when the thread has ended. Nothing here depends on
 addresses as people write them or on retries, which are in node.py.
 """
@@ -274,7 +274,7 @@ cdef class NodeRun:
                 self.closer = None
 
     cdef int find_failure(self) except -1:
-        """Find out why the loop ended, if it was not told to."""
+        """Find out why the loop ended, unless it was stopped."""
         cdef const char *words
         if self.failure is not None or not flag_get(&self.loop.thread.failed):
             return 0
@@ -318,7 +318,7 @@ cdef class NodeRun:
 
     @property
     def failed(self):
-        """The exception that ended the node by itself, or None."""
+        """The exception that crashed the node, or None."""
         if not self.forked:
             self.find_failure()
         return self.failure

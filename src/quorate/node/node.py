@@ -1,7 +1,7 @@
 """A node as Python sees it: settings, start and stop, requests with a timeout.
 
 One run of a node is native (`_node`). This file checks settings, opens files and sockets, and repeats requests where
-that is proven to be safe. `quorate.Node` is made of it.
+that is proven to be safe. `quorate.Node` wraps it.
 """
 
 from __future__ import annotations
@@ -118,8 +118,8 @@ class NativeNode:
             )
         if len(members) > MEMBERS_MAX:
             raise ConfigError(f"too many members: {len(members)}, at most {MEMBERS_MAX} are allowed")
-        names = [each for each, _ in members.values()]
-        if len(set(names)) != len(names) or not all(0 < len(each.encode()) <= NODE_NAME_MAX for each in names):
+        names = [member_name for member_name, _ in members.values()]
+        if len(set(names)) != len(names) or not all(0 < len(text.encode()) <= NODE_NAME_MAX for text in names):
             raise ConfigError(
                 f"invalid member names {sorted(names)}: they must be distinct and have 1 to {NODE_NAME_MAX} bytes"
             )
@@ -140,9 +140,10 @@ class NativeNode:
         self.name: Final = name
         self.id: Final = id
         self.first_members: Final = {
-            each: (called, parse_address(at, any_port=len(members) == 1)) for each, (called, at) in members.items()
+            member: (member_name, parse_address(address, any_port=len(members) == 1))
+            for member, (member_name, address) in members.items()
         }
-        self.join: Final = tuple(parse_address(each) for each in join)
+        self.join: Final = tuple(parse_address(address) for address in join)
         self.config: Final = config or RaftConfig()
         self.durability: Final = durability
         self.data_dir: Final = data_dir

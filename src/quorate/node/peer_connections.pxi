@@ -113,7 +113,7 @@ cdef int refuse_connection(Peers *peers, uint32_t slot, int counter, uint64_t no
 
 
 cdef void hand_over_connection(Peers *peers, uint32_t slot, Connection *to) noexcept nogil:
-    """Give the connection of a client away. The poller does not watch its descriptor any more."""
+    """Hand over the connection of a client. The poller no longer watches its descriptor."""
     cdef Connection *connection = &peers.connections[slot]
     poller_remove(peers.poll, connection.fd)
     to.fd = connection.fd

@@ -2,7 +2,7 @@
 
 There is one connection in each direction. The sender opens it, and only the sender's messages travel on it. Both sides first
 say hello: cluster, id, incarnation, expected node, endpoint. Members come and go while the node runs. An unknown node whose
-configuration is newer than ours may be a new member, so it is heard as long as it stays connected.
+configuration is newer than ours may be a new member, so it is accepted as long as it stays connected.
 
 Everything that an unknown node can do has a limit and a counter, and costs it its connection: other protocols, another cluster,
 huge frames, silence, too many connections. Messages that cannot be sent are dropped, as the protocol allows, and the core is
@@ -223,7 +223,7 @@ cdef int put_peer(Peers *peers, uint64_t id, uint64_t bound, const vector[string
 
 
 cdef int remove_peer(Peers *peers, uint64_t id, uint64_t now) except -1 nogil:
-    """A node is not a member any more: tell it, and forget it after a while."""
+    """A node is no longer a member: notify it, and forget it after a while."""
     cdef Peer *peer = find_peer(peers, id)
     cdef uint8_t[10] payload
     if peer == NULL or not peer.is_member:

@@ -20,7 +20,7 @@ cdef uint64_t EXITED_PROCESS_US = 60000000  # how long an exited process is kept
 
 
 def own_birth():
-    """What tells this process from every other one on this machine; a client says it in its hello. 0: not known here."""
+    """Return the identity of this process on this machine, which a client sends in its hello. 0: not known here."""
     return process_birth(<uint32_t>getpid())
 
 
@@ -71,7 +71,7 @@ cdef int forget_if_unused(Loop *loop, uint32_t slot) except -1 nogil:
 
 
 cdef int session_removed(Loop *loop, uint64_t session) except -1 nogil:
-    """The store does not have this session any more."""
+    """The store has removed this session."""
     cdef Processes *processes = &loop.processes
     cdef owner_iterator position = processes.owners.find(session)
     cdef uint32_t slot

@@ -39,7 +39,7 @@ cdef bint accepts_requests(Loop *loop) noexcept nogil:
 
 
 cdef int submit_batch(Loop *loop, Batch *batch, Event *event) except -1 nogil:
-    """Give a batch to the core as one event, and empty it."""
+    """Pass a batch to the core as one event, and empty it."""
     if batch.requests.empty():
         return 0
     event.type = READ_INDEX if batch.read else PROPOSE
@@ -146,7 +146,7 @@ ctypedef int (*build_function)(Loop *loop, BatchBuilder *into) noexcept nogil
 
 
 cdef int take_requests(Loop *loop) except -1 nogil:
-    """Take the requests that have arrived, and give them to the core. Once a turn."""
+    """Take the requests that have arrived, and pass them to the core. Once a turn."""
     cdef Batch proposals = zeroed[Batch]()
     cdef Batch reads = zeroed[Batch]()
     cdef Event propose, read
@@ -177,7 +177,7 @@ cdef uint64_t requests_deadline(Loop *loop) noexcept nogil:
 
 
 cdef int expire_requests(Loop *loop, uint64_t now) except -1 nogil:
-    """Answer requests whose time is over."""
+    """Answer requests that have timed out."""
     cdef batch_iterator at
     if loop.requests.doubt_until and loop.requests.doubt_until <= now:
         end_doubts(loop)
@@ -193,7 +193,7 @@ cdef int expire_requests(Loop *loop, uint64_t now) except -1 nogil:
 
 
 cdef int expire_proposals(Loop *loop, uint64_t now) except -1 nogil:
-    """Answer proposals whose time is over. Answers do not change proposals_expiry, so this runs about once per timeout."""
+    """Answer proposals that have timed out. Answers do not change proposals_expiry, so this runs about once per timeout."""
     cdef proposal_iterator at = loop.requests.proposals.begin()
     cdef Request *request
     loop.requests.proposals_expiry = <uint64_t>-1

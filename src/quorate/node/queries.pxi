@@ -2,7 +2,7 @@
 
 A linearizable read waits for a quorum round and is then answered from the applied state. A local read is answered at once, or
 when this node has applied the revision that the caller has seen elsewhere. A watch and the wait for a grant are long polls:
-they are parked until an entry concerns them or their time is over.
+they are parked until an entry concerns them or they time out.
 
 A request looks the same whether a thread of this process or a client sent it. Nothing here depends on connections.
 """
@@ -11,7 +11,7 @@ A request looks the same whether a thread of this process or a client sent it. N
 cdef enum:
     WAITERS_MAX = 65536
     POSTPONED_MAX = 8192            # reads that wait for room for their answers; they count as pending
-    EVENTS_SCANNED_MAX = 16384      # by one request; then it is answered with how far it came
+    EVENTS_SCANNED_MAX = 16384      # by one request; then the answer reports its progress
     EVENTS_PER_ANSWER = 4096        # plus the rest of the revision that exceeds it
     ROW_BYTES_PER_ANSWER = 4194304  # plus the row or revision that exceeds it
     WORK_PER_TURN = 524288          # bytes of answers, or as much other work; the rest waits, so that puts need not
@@ -481,7 +481,7 @@ cdef uint64_t queries_deadline(Loop *loop) noexcept nogil:
 
 
 cdef int expire_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
-    """The time of a parked request is over: it gets what there is."""
+    """Answer a parked request that has timed out with the current state."""
     cdef bint waited = waiter.waits_for_revision
     if request_abandoned(waiter.request):
         unpark_waiter(loop, waiter)
@@ -516,7 +516,7 @@ cdef int sweep_waiters(Loop *loop, uint64_t most) except -1 nogil:
 
 
 cdef int queries_tick(Loop *loop, uint64_t now) except -1 nogil:
-    """Answer parked requests whose time is over. Once a turn."""
+    """Answer parked requests that have timed out. Once a turn."""
     cdef Queries *queries = &loop.queries
     if queries.waiters == 0:
         return 0

@@ -337,7 +337,7 @@ cdef void stop_renewals(Loop *loop) noexcept nogil:
 
 
 cdef int expiry_leadership_changed(Loop *loop) except -1 nogil:
-    """Stop deciding about sessions if this node does not lead any more. A new leader gives every session its full time."""
+    """Stop deciding about sessions if this node is no longer the leader. A new leader gives every session its full time."""
     cdef SessionExpiry *expiry = &loop.expiry
     if expiry.led_term and (loop.core.role != LEADER or expiry.led_term != loop.core.current_term):
         expiry.led_term = 0
@@ -414,7 +414,7 @@ cdef int end_orphaned_sessions(Loop *loop, uint64_t now) except -1 nogil:
 
 
 cdef int expire_sessions(Loop *loop, uint64_t now) except -1 nogil:
-    """Propose the end of sessions whose time is over."""
+    """Propose the end of sessions that have expired."""
     cdef SessionExpiry *expiry = &loop.expiry
     cdef uint64_t[SESSION_ENDS_PER_PROPOSAL] due
     cdef Event event

@@ -29,13 +29,13 @@ cdef int fail_job(SnapshotJob *job, int result, const char *action) except -1 no
 
 cdef void fail_job_by_exception(SnapshotJob *job) noexcept with gil:
     """Make the pending exception the result of a job."""
-    found = take_exception()
-    if found is None:
+    error = take_exception()
+    if error is None:
         return
-    job.result = -ENOMEM if isinstance(found, MemoryError) else SNAPSHOT_DAMAGED
-    if isinstance(found, NodeFailed) and not isinstance(found, StorageError):
+    job.result = -ENOMEM if isinstance(error, MemoryError) else SNAPSHOT_DAMAGED
+    if isinstance(error, NodeFailed) and not isinstance(error, StorageError):
         job.result = SNAPSHOT_NEWER
-    job.error = str(found).encode(errors="replace")
+    job.error = str(error).encode(errors="replace")
 
 
 # Files
@@ -424,7 +424,7 @@ cdef void worker_main(void *context) noexcept nogil:
     """A snapshot thread."""
     cdef SnapshotWorker *worker = <SnapshotWorker *>context
     cdef SnapshotJob *job
-    # This gives the thread a state, which keeps an exception until it is put into words.
+    # This gives the thread a state, which keeps an exception until it is converted to text.
     while True:
         job = next_job(worker)
         if job == NULL:

@@ -1,4 +1,4 @@
-"""What others may see of the loop: the answer to REQUEST_STATUS, and the stats that threads of this process read."""
+"""The status of the loop: the answer to REQUEST_STATUS, and the stats that threads of this process read."""
 
 # The names that status() and the metrics show, in the order of Counter, ClientCounter and Role.
 cdef extern from *:
@@ -67,7 +67,7 @@ cdef int put_followers(sink *out, Loop *loop) except -1 nogil:
 
 
 cdef uint64_t resident_bytes() noexcept nogil:
-    """Return the memory that this process occupies; 0 where the system does not say."""
+    """Return the memory that this process occupies; 0 if the system does not report it."""
     cdef unsigned long long pages = 0
     cdef FILE *file = fopen("/proc/self/statm", "r")
     if file == NULL:

@@ -5,7 +5,7 @@ is an entry of the log: on every node, and in each replay, everything before it 
 the newest version that every member, learners included, has said that it supports. It keeps asking those that are behind its
 own program, in a form that release 0.1 answers with a refusal.
 
-Since version 2 a cluster has an origin: random bytes that tell it from another cluster whose members have the same names, as
+Since version 2 a cluster has an origin: random bytes that distinguish it from another cluster whose members have the same names, as
 staging and production often do. The entry that raises the version contains it.
 
 One entry grants a limited number of waiters, and the next entry continues. If none follows, the leader proposes one that does

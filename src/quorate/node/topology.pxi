@@ -1,4 +1,4 @@
-"""The message that tells clients who leads and who is a member, as far as this node knows."""
+"""The message that names the leader and the members for clients, as far as this node knows."""
 
 cdef enum:
     TOPOLOGY_HEAD = 51  # u8 version, 16 bytes cluster, u64 node, u64 leader, u64 term, u64 applied, u16 members

@@ -139,7 +139,7 @@ cdef uint64_t acquisition_hash(const Queries *queries, uint64_t session, uint64_
 
 
 cdef int park_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
-    """Park a request until its time is over. It does not count as pending meanwhile."""
+    """Park a request until it times out. It does not count as pending meanwhile."""
     cdef Queries *queries = &loop.queries
     cdef pair[uint64_t, Waiter *] entry
     count_pending(loop, -1)

@@ -170,7 +170,7 @@ class Lease:
         if self._closed is None:
             self.is_over = True
             self._closed = Reply()
-            self.opened.fail(SessionLost("the Consul session is over"))
+            self.opened.fail(SessionLost("the Consul session has ended"))
             self.ended.set(None)
             self._keeper.destroy(self, self._closed)
         return self._closed
@@ -187,7 +187,7 @@ class Keeper:
         self._agents = agents
         self._leases: dict[Lease, None] = {}
         self._ending: dict[Lease, tuple[Reply[None], float]] = {}  # leases to destroy, and when they expire anyway
-        self._destroying: set[Lease] = set()  # those for which an attempt is under way
+        self._destroying: set[Lease] = set()  # sessions with an attempt in progress
         self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
         self._starts = Slot(True)  # taken by the call that starts the thread
 

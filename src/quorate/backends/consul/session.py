@@ -31,13 +31,13 @@ T = TypeVar("T")
 def _check_size(operations: int) -> None:
     if operations > OPERATIONS_MAX:
         raise LimitExceeded(
-            f"Consul takes {OPERATIONS_MAX} operations in one transaction, and this one needs at least {operations}; "
+            f"Consul allows {OPERATIONS_MAX} operations in one transaction, and this one needs at least {operations}; "
             "write fewer keys at once"
         )
 
 
 def _session_over() -> SessionLost:
-    return SessionLost("the Consul session is over", outcome=Indeterminate("it may have been done"))
+    return SessionLost("the Consul session has ended", outcome=Indeterminate("it may have been applied"))
 
 
 @final

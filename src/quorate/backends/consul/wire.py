@@ -62,10 +62,10 @@ def _error_of(status: int, details: str) -> QuorateError:
     if "Invalid Session TTL" in details:
         return LimitExceeded(f"{quoted}; choose a longer lease, or a smaller session_ttl_min of the servers")
     if status == 413:
-        return LimitExceeded(f"Consul takes fewer bytes in one transaction; it says: {details}")
+        return LimitExceeded(f"the transaction is too large for Consul: {details}")
     if status < 500 or "invalid key name" in details:
         return Rejected(quoted)
-    return ConnectionLost(f"the request may have been done; {quoted}")
+    return ConnectionLost(f"the request may have been applied; {quoted}")
 
 
 @final
@@ -198,7 +198,7 @@ class Agents:
     ) -> None:
         if token and not (token.isascii() and token.isprintable()):  # the error of http.client would quote it
             raise ConfigError(
-                "the token for Consul has a connection break or another invalid character; give only its SecretID"
+                "the token for Consul has a line break or another invalid character; give only its SecretID"
             )
         self.server_name: Final = server_name  # the name in the agents' certificates, if it is not their host name
         self.hosts: Final = hosts

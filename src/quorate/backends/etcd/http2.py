@@ -318,7 +318,7 @@ class Http2Connection:
                 self._late.append((call, data, last))
                 return
             if self._next >= 2 * STREAMS:
-                raise ConnectionResetError("it has had as many requests as HTTP/2 allows")
+                raise ConnectionResetError("it has used all stream ids of HTTP/2")
             call.number, call.window = self._next, self._first_window
             self._next += 2
             self._calls[call.number] = call
@@ -387,7 +387,7 @@ class Http2Connection:
                 if self._is_last:
                     self._end(number, Status(UNAVAILABLE, "the server ended a call without a status"))
             elif len(self._block) > HEADER_BYTES:
-                raise ConnectionResetError("the server sends headers without an end")
+                raise ConnectionResetError("the server's headers do not end")
         elif kind == http2.PING:
             if not flags & http2.ACK:
                 self._pongs += frame(http2.PING, http2.ACK, 0, payload)

@@ -92,13 +92,13 @@ def content_of(flags: int, payload: bytes) -> bytes:
 
 def settings_frame(settings: dict[int, int]) -> bytes:
     """Encode a SETTINGS frame."""
-    return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*each) for each in settings.items()))
+    return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*setting) for setting in settings.items()))
 
 
 def settings_in(payload: bytes) -> dict[int, int]:
     """Decode the payload of a SETTINGS frame."""
     if len(payload) % _SETTING.size:
-        raise ConnectionError("the server has sent settings of an impossible length")
+        raise ConnectionError("the server has sent settings of an invalid length")
     return dict(_SETTING.iter_unpack(payload))
 
 

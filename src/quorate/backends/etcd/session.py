@@ -45,7 +45,7 @@ class EtcdSession:
 
     def _ask(self, method: str, request: Any) -> Reply[Any]:
         if self._lease.is_over:
-            return failed(SessionLost("the etcd session is over", outcome=Indeterminate("it may have been done")))
+            return failed(SessionLost("the etcd session has ended", outcome=Indeterminate("it may have been applied")))
         return self._channel.ask(method, request)
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:

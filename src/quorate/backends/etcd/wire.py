@@ -156,7 +156,7 @@ def _error_of(status: Status) -> QuorateError:
     if "lease not found" in details:
         return SessionLost("etcd has ended the session")
     if "too large" in details or "too many operations" in details or "larger than max" in details:
-        return LimitExceeded(f"etcd takes fewer bytes or operations at once: {details}; write less, or raise its limit")
+        return LimitExceeded(f"the request is too large for etcd: {details}; write less, or raise its limit")
     if "database space exceeded" in details:
         return NoSpace(f"{quoted}; compact and defragment it, and disarm its alarm")
     if status.code in REFUSALS or "mvcc: required revision" in details:
@@ -246,6 +246,6 @@ class MemberConnection:
             self._on_failure()
 
     def close(self) -> None:
-        """Close the connection and wait until no callback runs any more. Open requests fail."""
+        """Close the connection and wait until its callbacks have returned. Open requests fail."""
         self.why = self.why or "closed"
         self._line.close(CLOSE_SECONDS)

@@ -74,9 +74,9 @@ def _settle(reply: Reply[Any], result: Any, is_over: bool) -> None:
     if error is None:
         reply.set(result.value)
     elif isinstance(error, (SessionExpiredError, ConnectionClosedError)) or is_over:
-        reply.fail(SessionLost("the ZooKeeper session is over", outcome=Indeterminate("it may have been done")))
+        reply.fail(SessionLost("the ZooKeeper session has ended", outcome=Indeterminate("it may have been applied")))
     elif isinstance(error, (ConnectionLoss, SessionMovedError, RuntimeError)):  # see `_read_answer` for RuntimeError
-        reply.fail(ConnectionLost("the connection to ZooKeeper ended before the answer came"))
+        reply.fail(ConnectionLost("the connection to ZooKeeper ended before the answer arrived"))
     elif isinstance(error, SessionClosedRequireSaslError):
         reply.fail(AccessDenied(SASL_REQUIRED))
     elif isinstance(error, (NoAuthError, AuthFailedError)):
@@ -269,7 +269,9 @@ class SessionConnection:
     def call(self, method: str, *arguments: Any, **options: Any) -> Reply[Any]:
         """Send a request of kazoo."""
         if self.is_over:
-            return failed(SessionLost("the ZooKeeper session is over", outcome=Indeterminate("it may have been done")))
+            return failed(
+                SessionLost("the ZooKeeper session has ended", outcome=Indeterminate("it may have been applied"))
+            )
         if not self.client.connected:
             return failed(NoQuorum(f"no server of {self._shown} can be reached"))
         return self._sent(getattr(self.client, method)(*arguments, **options), method == "sync_async")
@@ -281,7 +283,7 @@ class SessionConnection:
         return self._sent(result, True)
 
     def describe_server(self) -> str:
-        """Return what the current server says about itself."""
+        """Return the status of the current server."""
         current = self.client._connection._socket
         ip, port = current.getpeername()[:2]
         return self._describe((getattr(current, "server_hostname", ""), ip, port), COMMAND_SECONDS)

@@ -47,5 +47,5 @@ class Probes:
             self._ask(address)
 
     def forget(self) -> None:
-        """Drop the probes of an outage that is over."""
+        """Drop the probes of an outage that has ended."""
         self._threads.clear()

@@ -173,6 +173,6 @@ class Scan:
 
 def _take(items: list[Any], count: int) -> list[Any]:
     """Remove and return the first items: ``count`` of them, but at most a window."""
-    taken = items[: min(count, WINDOW)]
-    del items[: len(taken)]
-    return taken
+    front = items[: min(count, WINDOW)]
+    del items[: len(front)]
+    return front

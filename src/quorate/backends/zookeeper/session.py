@@ -60,7 +60,7 @@ class ZooKeeperSession:
         if size > REQUEST_BYTES:
             return failed(
                 LimitExceeded(
-                    f"ZooKeeper takes {REQUEST_BYTES:,} bytes in one transaction, and this one has {size:,}; "
+                    f"ZooKeeper allows {REQUEST_BYTES:,} bytes in one transaction, and this one has {size:,}; "
                     "write less at once"
                 )
             )

@@ -105,8 +105,8 @@ class Writer:
             else:
                 # The row was not read or has changed. It is not expected, so read it and try again.
                 unread = [key, *(key for key, row in known.items() if row is None)]
-                found = yield from read_keys(self._connection, self._namespace, unread, fresh=False, stamped=False)
-                known.update((row.key, row) for row in found.rows)
+                fetched = yield from read_keys(self._connection, self._namespace, unread, fresh=False, stamped=False)
+                known.update((row.key, row) for row in fetched.rows)
         done = self._committed(steps, results, writes, known, revision)
         self._namespace.revision = max(self._namespace.revision, done.revision)
         if look is None or listing is None:

@@ -47,11 +47,11 @@ class Workers:
     def disturb(self, child: Child, how: str) -> Callable[[], None]:
         """Kill, stop or pause a worker, and return a function that brings it back.
 
-        Raises NodeFailed if the worker has ended by itself.
+        Raises NodeFailed if the worker has crashed.
         """
         if child.process is not None and not child.running:
             self.start(child)
-            raise NodeFailed(f"{child.name} has ended by itself; output of the workers: {self._log_tail()}")
+            raise NodeFailed(f"{child.name} has crashed; output of the workers: {self._log_tail()}")
         if how == "pause" and child.running:
             child.pause()
         else:
