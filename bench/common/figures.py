@@ -39,7 +39,7 @@ FIGURES = {
     "parts": [
         "-m pytest -q bench/test_raft.py --benchmark-only --benchmark-columns=median",
         "-m pytest -q bench/test_placement.py -k lookup --benchmark-only --benchmark-columns=median",
-        *(f"bench/{name}.py" for name in ("live_ring", "raft_invariants", "storage", "store")),
+        *(f"bench/{name}.py" for name in ("live_ring", "raft_invariants", "storage", "store", "put")),
     ],
 }
 """The arguments of Python for each file in bench/results."""
