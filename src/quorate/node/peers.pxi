@@ -2,7 +2,7 @@
 
 There is one connection in each direction. The sender opens it, and only the sender's messages travel on it. Both sides first
 say hello: cluster, id, incarnation, expected node, endpoint. Members come and go while the node runs. An unknown node whose
-configuration is newer than ours may be a new member, so it is heard as long as it stays connected.
+configuration is newer than ours may be a new member, so it is accepted as long as it stays connected.
 
 Everything that an unknown node can do has a limit and a counter, and costs it its connection: other protocols, another cluster,
 huge frames, silence, too many connections. Messages that cannot be sent are dropped, as the protocol allows, and the core is
@@ -11,6 +11,7 @@ told. Nothing here depends on what messages mean.
 
 cdef enum:
     INCOMING_MAX = 256  # connections that are not identified yet; at most a quarter of the descriptors
+    DESCRIPTORS_RESERVED = 32  # that clients leave for members, the log and snapshots
     INCOMING_RESERVED = 8  # the same once they would take the descriptors that clients have to leave
     # Results of send_message() and send_frame().
     PEERS_UNCONNECTED = 0
@@ -35,33 +36,9 @@ cdef uint64_t HELLO_TIMEOUT_US = 2000000        # for a hello, when connected
 cdef uint64_t PEER_SILENCE_US = 2000000         # for anything from a member that has to answer
 cdef uint64_t PEER_FRAME_TIMEOUT_US = 30000000  # for the rest of a frame
 cdef uint64_t PEER_OUTPUT_TIMEOUT_US = 5000000  # for any progress of the output
-cdef uint64_t CONNECT_BACKOFF_MIN_US = 5000
-cdef uint64_t CONNECT_BACKOFF_MAX_US = 500000
 cdef uint64_t REMOVED_PEER_US = 1000000         # to tell a member that it was removed
 cdef uint64_t LISTEN_PAUSE_US = 100000          # when the system has no free descriptor
 cdef uint64_t PROOF_TIMEOUT_US = 5000000        # for a proof of the new secret, when the old key is no longer valid
-
-
-cdef uint64_t random_below(Peers *peers, uint64_t bound) noexcept nogil:
-    """Return a number below `bound`. Xorshift is good enough to keep retries apart."""
-    peers.random ^= peers.random << 13
-    peers.random ^= peers.random >> 7
-    peers.random ^= peers.random << 17
-    return peers.random % bound
-
-
-cdef Peer *find_peer(Peers *peers, uint64_t id) noexcept nogil:
-    """Return the peer with this id, or NULL."""
-    cdef size_t i
-    for i in range(peers.known.size()):
-        if peers.known[i].id == id:
-            return &peers.known[i]
-    return NULL
-
-
-cdef inline uint64_t connection_token(const Connection *connection, uint32_t slot) noexcept nogil:
-    """Return the token under which the poller reports a connection."""
-    return (<uint64_t>connection.generation << 32) | (TOKEN_SLOTS + slot)
 
 
 # Connecting
@@ -246,7 +223,7 @@ cdef int put_peer(Peers *peers, uint64_t id, uint64_t bound, const vector[string
 
 
 cdef int remove_peer(Peers *peers, uint64_t id, uint64_t now) except -1 nogil:
-    """A node is not a member any more: tell it, and forget it after a while."""
+    """A node is no longer a member: notify it, and forget it after a while."""
     cdef Peer *peer = find_peer(peers, id)
     cdef uint8_t[10] payload
     if peer == NULL or not peer.is_member:

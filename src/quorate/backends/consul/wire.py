@@ -31,7 +31,7 @@ from quorate.errors import (
     Rejected,
 )
 
-__all__ = ["Agents", "Answer", "Connection"]
+__all__ = ["AgentConnection", "Agents", "Answer"]
 
 THREADS_MAX: Final = 32
 """The most concurrent requests without watches."""
@@ -62,14 +62,14 @@ def _error_of(status: int, details: str) -> QuorateError:
     if "Invalid Session TTL" in details:
         return LimitExceeded(f"{quoted}; choose a longer lease, or a smaller session_ttl_min of the servers")
     if status == 413:
-        return LimitExceeded(f"Consul takes fewer bytes in one transaction; it says: {details}")
+        return LimitExceeded(f"the transaction is too large for Consul: {details}")
     if status < 500 or "invalid key name" in details:
         return Rejected(quoted)
-    return ConnectionLost(f"the request may have been done; {quoted}")
+    return ConnectionLost(f"the request may have been applied; {quoted}")
 
 
 @final
-class Connection:
+class AgentConnection:
     """A connection to the current agent. One thread sends requests, and any thread may interrupt them."""
 
     def __init__(self, agents: Agents, *, leaves: bool = True) -> None:
@@ -172,7 +172,7 @@ def _is_readable(sock: socket.socket) -> bool:
 _Job: TypeAlias = "tuple[Reply[Answer], str, str, Any] | Callable[[], Any]"
 
 
-def _run(connection: Connection, reply: Reply[Answer], method: str, path: str, body: Any) -> None:
+def _run(connection: AgentConnection, reply: Reply[Answer], method: str, path: str, body: Any) -> None:
     try:
         answer = connection.ask(method, path, body)
     except QuorateError as error:
@@ -198,7 +198,7 @@ class Agents:
     ) -> None:
         if token and not (token.isascii() and token.isprintable()):  # the error of http.client would quote it
             raise ConfigError(
-                "the token for Consul has a connection break or another invalid character; give only its SecretID"
+                "the token for Consul has a line break or another invalid character; give only its SecretID"
             )
         self.server_name: Final = server_name  # the name in the agents' certificates, if it is not their host name
         self.hosts: Final = hosts
@@ -262,7 +262,7 @@ class Agents:
             threading.Thread(target=self._work, name="quorate-consul", daemon=True).start()
 
     def _work(self) -> None:
-        connection = Connection(self)
+        connection = AgentConnection(self)
         job = self._next_job()
         while job is not None:
             own = self._own.jobs = []
