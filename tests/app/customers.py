@@ -11,6 +11,8 @@ def declare(**options):
     """Return a new app, its component, and a list of what its hooks have seen."""
     app, events = q.App("customers"), []
 
+    retry = {"retry": q.Retry(attempts=2, pause=3600, pause_max=3600)} if hasattr(q, "Retry") else {}
+
     @app.sharded(slots=4, **options)
     class Customer(q.Component[str]):
         async def on_activate(self) -> None:
@@ -51,7 +53,7 @@ def declare(**options):
         async def pay(self, to: str, id: str) -> None:
             await self.send(Customer.at(to).receive, id)
 
-        @q.call(idempotent=True, retry=q.Retry(attempts=2, pause=3600, pause_max=3600))
+        @q.call(idempotent=True, **retry)
         async def receive(self, id: str) -> None:
             if id.startswith("bad"):
                 raise ValueError("bad payment")

@@ -185,7 +185,7 @@ async def test_erase_depends_on_the_kind_of_state():
     @app.sharded(state="own")
     class Own(Cycle, q.Component[str]): ...
 
-    @app.daemon(state="store")
+    @app.daemon()
     class Daemon(Cycle, q.Component[None]): ...
 
     async with run_app(app):
@@ -194,7 +194,7 @@ async def test_erase_depends_on_the_kind_of_state():
         with pytest.raises(CallFailed, match="keeps its state itself"):
             await Own.at("a").cycle()
         with pytest.raises(CallFailed, match="share their state"):
-            await Daemon.at(node="test").cycle()
+            await Daemon.at("test").cycle()
 
 
 @on_every_store

@@ -37,7 +37,9 @@ async def old_worker(url, store):
 
 async def share_slots(running):
     claims = running.watcher.table.claims
-    await until(lambda: sorted(claim.worker for claim in claims["Customer"].values()), ["new", "new", "old", "old"])
+    await until(
+        lambda: sorted(claim.worker for claim in claims.get("Customer", {}).values()), ["new", "new", "old", "old"]
+    )
 
 
 async def pay_around(customer, id):

@@ -26,7 +26,7 @@ GIVE_UP_SECONDS: Final = 0.01
 """The mean time after which an impatient caller cancels its call."""
 SETTLE_SECONDS: Final = 150.0
 """How long messages and reminders may take after the last fault. Their pauses grow to a minute."""
-EXPECTED: Final = {*errors.__all__, "PermissionError", "OperationalError", "TimeoutError"}
+EXPECTED: Final = {*errors.__all__, "PermissionError", "OperationalError", "TimeoutError", "ResultErased"}
 """What the components may raise during faults."""
 
 
