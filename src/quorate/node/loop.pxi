@@ -14,22 +14,6 @@ cdef enum:
 # Steps
 
 
-cdef inline uint64_t new_id(Loop *loop) noexcept nogil:
-    """Return a number by which the core or another member refers to a request."""
-    loop.raft.last_id += 1
-    return loop.raft.last_id
-
-
-cdef inline void note_loop_failure(Loop *loop, uint8_t failure) noexcept nogil:
-    """Record why the loop ends. Call it before raising the exception."""
-    loop.thread.failure = failure
-
-
-cdef inline void set_removed(Loop *loop, bint removed) noexcept nogil:
-    """Tell the core whether the other members refuse this node. A refused node starts no elections."""
-    loop.core.removed = removed
-
-
 cdef int raise_broken_invariant(Loop *loop) except -1 nogil:
     loop.thread.failure = FAILURE_INVARIANT
     with gil:
@@ -37,7 +21,7 @@ cdef int raise_broken_invariant(Loop *loop) except -1 nogil:
 
 
 cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
-    """Give an event to the core, and do what follows from it, in the order of duty."""
+    """Pass an event to the core, and carry out its update in the required order."""
     cdef Update update
     event.now_us = clock_microseconds()
     if raft_step(loop.core, event, &update) != 0:
@@ -147,7 +131,7 @@ cdef int disarm_commands(Message *message) noexcept nogil:
 
 
 cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
-    """Give everything that was read from a member's connection to the core."""
+    """Pass everything that was read from a member's connection to the core."""
     cdef Event event
     cdef Message message
     cdef int result
@@ -233,14 +217,8 @@ cdef int report_connections(Loop *loop) except -1 nogil:
     return 0
 
 
-cdef int step_later(Loop *loop, const Event *event) except -1 nogil:
-    """Queue an event that arose during a step. The core takes one event at a time."""
-    loop.raft.own_events.push_back(event[0])
-    return 0
-
-
 cdef int step_own_events(Loop *loop) except -1 nogil:
-    """Give the core the events that arose from other steps."""
+    """Pass the events that other steps caused to the core."""
     cdef Event event
     while not loop.raft.own_events.empty():
         event = loop.raft.own_events.front()
@@ -329,7 +307,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
 
 
 cdef int loop_run(Loop *loop) except -1 nogil:
-    """Run until the node is told to stop, or until something fails for good."""
+    """Run until the node is told to stop, or until something fails permanently."""
     cdef Event tick
     watch_listeners(&loop.peers)
     tick.type = TICK
