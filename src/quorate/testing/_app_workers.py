@@ -50,6 +50,8 @@ def find_work(running: Running) -> str:
         return "a reminder or a message"
     if scheduler is not None and not scheduler.is_waiting:
         return "a job"
+    if running.engine is not None and running.engine.busy:
+        return "a step of a workflow"
     if not running.topics.is_idle:
         return "a subscription"
     if running.indexes is not None and (work := running.indexes.work()):

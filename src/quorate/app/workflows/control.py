@@ -1,0 +1,197 @@
+"""Reads and changes the runs of a running app from any process. It does not need the app's code."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any, Final, Literal, NoReturn, final
+
+import msgspec
+
+from quorate.app.calling.caller import Caller
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.extensions import Extensions
+from quorate.app.model.slots import Declaration
+from quorate.app.placement.table import Table
+from quorate.app.workflows.component import Page, Runs
+from quorate.app.workflows.journal import END, INPUT, Entry, Journal, Kind, WorkflowStatus, to_datetime
+from quorate.errors import InvalidArgument
+
+__all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "read_journal", "workflows_of"]
+
+
+class AttemptReport(msgspec.Struct, frozen=True):
+    """An attempt that has failed, or whose ``error`` begins with "prevented"."""
+
+    started: datetime
+    ended: datetime
+    error: str
+
+
+class StepReport(msgspec.Struct, frozen=True):
+    """A step. ``position`` is 0 while it is open; ``until`` is then the end of the wait or of the retry pause."""
+
+    position: int
+    kind: Kind
+    name: str
+    state: Literal["running", "waiting", "completed", "failed", "canceled"]
+    line: str
+    is_compensation: bool
+    started: datetime
+    """Of the last attempt, or of the wait."""
+    ended: datetime | None
+    until: datetime | None
+    attempts: int
+    failures: tuple[AttemptReport, ...]
+    """The last ten."""
+    arguments: Any
+    """None for a wait, and for arguments of over 2 KiB."""
+    value: Any
+    error: str
+
+
+class RunReport(msgspec.Struct, frozen=True):
+    """A run with its steps: first those with an outcome, in order, and then the open ones. Values are plain data."""
+
+    status: WorkflowStatus
+    input: Any
+    result: Any
+    error: str
+    unread_signals: dict[str, int]
+    steps: list[StepReport]
+
+
+def workflows_of(table: Table) -> list[str]:
+    """Return the names of the workflows that some worker hosts."""
+    offers = (item for worker in table.workers.values() for item in worker.offers.items())
+    return sorted({name for name, offer in offers if {"child_ended", "terminate"} <= set(offer.methods)})
+
+
+async def read_journal(reference: Any) -> tuple[Journal, dict[str, Entry]]:
+    """Return all that is stored of a run, and the attempts and waits that are under way."""
+
+    def read(after: str | None) -> Any:
+        return reference.caller.call(reference, reference.definition.methods["entries"], (after,), {})
+
+    first: Page = await read(None)
+    entries, page = dict(first.entries), first
+    while page.has_more:
+        page = await read(next(reversed(page.entries)))
+        if page.record.incarnation != first.record.incarnation:
+            return await read_journal(reference)
+        entries.update(page.entries)
+    return Journal(reference.definition.name, reference.key.decode(), page.record, entries), page.open
+
+
+@final
+class RunControl:
+    """The runs of one app. Methods raise InvalidArgument for an unknown workflow or run, and for one that has ended."""
+
+    def __init__(self, app: str, caller: Caller, table: Table, timeout: float = 5.0) -> None:
+        self._app: Final = app
+        self._caller: Final = caller
+        self._table: Final = table
+        self._timeout: Final = timeout
+
+    def _at(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
+        if workflow not in (known := workflows_of(self._table)):
+            raise InvalidArgument(f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}")
+        definition = _definition(self._app, workflow, self._table.declarations[workflow])
+        key = definition.encode_key(id)
+        return self._caller.reference(definition, key, definition.slot_of(key), self._timeout, idempotency_key)
+
+    async def status(self, workflow: str, id: str) -> WorkflowStatus:
+        """Return the status of a run."""
+        status: WorkflowStatus = await self._at(workflow, id).status()
+        return status
+
+    async def journal(self, workflow: str, id: str) -> bytes:
+        """Return a run as JSON, for :func:`quorate.testing.replay`."""
+        return msgspec.json.encode((await read_journal(self._at(workflow, id)))[0])
+
+    async def report(self, workflow: str, id: str) -> RunReport:
+        """Return a run with its steps."""
+        journal, under_way = await read_journal(self._at(workflow, id))
+        record, end = journal.record, journal.entries.get(END)
+        steps = list(_steps_of(journal, under_way))
+        status = WorkflowStatus.of(workflow, id, record)
+        return RunReport(
+            msgspec.structs.replace(status, steps=sum(step.position > 0 for step in steps)),
+            _plain(journal.entries[INPUT].value),
+            None if end is None else _plain(end.value),
+            "" if end is None or end.error is None else end.error.message,
+            {name: stop - first for name, (first, stop) in record.signals.items()},
+            steps,
+        )
+
+    async def signal(
+        self, workflow: str, id: str, name: str, value: Any, *, idempotency_key: str | None = None
+    ) -> None:
+        """Send a signal. ``value`` is plain data, which the worker checks against the type of the signal."""
+        await self._at(workflow, id, idempotency_key).signal({"name": name}, value)
+
+    async def cancel(self, workflow: str, id: str) -> None:
+        """Have Canceled raised in a run. A stuck run keeps the cancel until it is resumed."""
+        await self._at(workflow, id).cancel()
+
+    async def resume(self, workflow: str, id: str) -> None:
+        """Try a stuck run again. Its status is "running" afterwards, and may soon be "stuck" again."""
+        await self._at(workflow, id).resume()
+
+    async def end(self, workflow: str, id: str) -> None:
+        """End a run as "canceled", without any of its code and without compensations."""
+        await self._at(workflow, id).terminate()
+
+
+def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepReport]:
+    done = {key: entry for key, entry in journal.entries.items() if entry.position}
+    for entry in sorted(done.values(), key=lambda entry: entry.position):
+        error = entry.error
+        yield _report_of(entry, "completed" if error is None else "canceled" if error.kind == "Canceled" else "failed")
+    attempted = {key: entry for key, entry in journal.entries.items() if entry.kind in ("step", "call", "read")}
+    for key, entry in (attempted | under_way).items():
+        if key not in done:
+            is_running = key in under_way and entry.kind in ("step", "call", "read")
+            yield _report_of(entry, "running" if is_running else "waiting" if journal.record.ended is None else "canceled")
+    if not under_way:
+        for entry in journal.record.waits:
+            if entry.kind in ("sleep", "signal", "child"):
+                yield _report_of(entry, "waiting")
+
+
+def _report_of(entry: Entry, state: Any) -> StepReport:
+    ended, until = (None if time is None else to_datetime(time) for time in (entry.ended, entry.until))
+    failures = tuple(AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures)
+    arguments = entry.arguments
+    if arguments and entry.kind == "call" and entry.name.endswith((".start", ".follow")):
+        arguments = _without_parent(arguments)
+    return StepReport(
+        entry.position, entry.kind, entry.name, state, entry.line, entry.is_compensation, to_datetime(entry.started),
+        ended, until, entry.attempts, failures, _plain(arguments), _plain(entry.value),
+        "" if entry.error is None else entry.error.message,
+    )  # fmt: skip
+
+
+def _without_parent(arguments: bytes) -> bytes:
+    try:
+        return msgspec.msgpack.decode(arguments, type=tuple[tuple[str, bytes, str, str], bytes])[1]
+    except msgspec.DecodeError:  # a method of a component has that name
+        return arguments
+
+
+def _plain(data: bytes) -> Any:
+    """Return stored bytes as data that JSON can encode."""
+    try:
+        return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr) if data else None
+    except (msgspec.DecodeError, TypeError):  # a dict whose keys are records
+        return f"<{len(data):,} bytes>"
+
+
+@functools.lru_cache(maxsize=256)
+def _definition(app: str, workflow: str, declaration: Declaration) -> Definition:
+    def no_runtime() -> NoReturn:
+        raise AssertionError("references to runs are made by their caller")
+
+    declarer = Declarer(app, Extensions(), no_runtime)
+    return Definition(declarer, type(workflow, (Runs,), {}), declaration, is_internal=True)
