@@ -18,14 +18,17 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, final
 
+import msgspec
+
 from quorate import aio
-from quorate.app import App, Component, Running
+from quorate.app import App, Component, Running, WorkflowHandle
 from quorate.app.calling.reference import Reference
 from quorate.app.hosting.activation import Activation
 from quorate.app.hosting.host import Host
 from quorate.app.model.clock import Alarm, Clock, Duration, to_seconds, use_outside
 from quorate.app.model.resources import Provided
 from quorate.app.state.store import StateStore
+from quorate.app.workflows.control import read_journal
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
 
@@ -50,7 +53,7 @@ class _Alarm:
 
 @final
 class ManualClock(Clock):
-    """The clock of reminders, timers, messages, jobs and ``q.now()`` in a test. Only the test moves it."""
+    """The clock of reminders, timers, messages, jobs, workflows and ``q.now()`` in a test. Only the test moves it."""
 
     can_jump = False
 
@@ -103,6 +106,7 @@ class AppRig:
         store: str | StateStore,
         run: Callable[..., Running],
         start: float,
+        replays: bool = False,
     ) -> None:
         self.client: Final = client
         self.store: Final = store
@@ -111,6 +115,7 @@ class AppRig:
         self._outside = outside
         """With ``workers=``, this makes the calls of the test, so that they and their references outlive any worker."""
         self._run = run
+        self._replays = replays
         self._numbers = itertools.count(1)
         self._used: dict[Activation, None] = {}
         """The keys that may be busy. Workers and alarms add them, and they are removed when they are found idle."""
@@ -128,9 +133,9 @@ class AppRig:
     # Waiting
 
     async def settle(self, timeout: Duration = SETTLE_SECONDS) -> None:
-        """Wait until all calls, casts, messages, broadcasts, due reminders and due jobs have ended. Streams stay open.
+        """Wait until all calls, casts, messages, broadcasts, steps, due reminders and due jobs have ended.
 
-        Raises RequestTimeout after ``timeout`` in real time.
+        Streams stay open. Raises RequestTimeout after ``timeout`` in real time.
         """
         deadline = time.monotonic() + to_seconds(timeout, "timeout")
         while True:
@@ -195,9 +200,15 @@ class AppRig:
             self._has_alarm.discard(activation)
             self._used[activation] = None
 
+    async def journal(self, run: WorkflowHandle[Any, Any]) -> bytes:
+        """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`."""
+        if not isinstance(run, WorkflowHandle):
+            raise InvalidArgument(f"invalid run {run!r}: expected a handle, such as Checkout.at('order-17')")
+        return msgspec.json.encode((await read_journal(run))[0])
+
     # Faults
 
-    def worker_of(self, component: Component[Any]) -> Running:
+    def worker_of(self, component: Component[Any] | WorkflowHandle[Any, Any]) -> Running:
         """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``. Raises Unreachable if none does."""
         reference = _reference_of(component)
         for worker in self.workers:
@@ -205,11 +216,12 @@ class AppRig:
                 return worker
         raise Unreachable(f"no worker owns {reference!r}: start one with `await rig.start_worker()`")
 
-    async def crash(self, component: Component[Any]) -> None:
+    async def crash(self, component: Component[Any] | WorkflowHandle[Any, Any]) -> None:
         """Discard an instance as the death of its worker would: ``await rig.crash(Cart.at("anna"))``.
 
         Its running call is interrupted, and ``on_deactivate`` is not called. The next call or reminder activates the
-        key from its stored state; a singleton or a daemon is activated at once.
+        key from its stored state; a singleton or a daemon is activated at once. The run of a workflow is replayed, and
+        repeats the steps that were interrupted.
         """
         reference = _reference_of(component)
         for host in [worker.host for worker in self.workers if worker.host is not None]:
@@ -255,6 +267,8 @@ class AppRig:
         except BaseException:
             self.workers.remove(worker)
             raise
+        if worker.engine is not None:
+            worker.engine.replays_always = self._replays
         if self._outside is not None:  # only code outside of components and jobs uses this attribute
             worker.runtime = dataclasses.replace(worker.runtime, reference=self._outside.caller.reference)
         self.running = worker
@@ -295,6 +309,7 @@ async def run_app(
     start: datetime | None = None,
     store: str | StateStore = "cluster",
     workers: int | None = None,
+    replay: bool = False,
 ) -> AsyncIterator[AppRig]:
     """Run an app with empty state: ``async with run_app(app, provide={"pool": fake}) as rig``.
 
@@ -306,6 +321,8 @@ async def run_app(
       PostgreSQL the app gets a new schema, whichever the URL names, and that schema is dropped at the end.
     * ``workers``: how many workers start, each on a node of its own. The test then calls them over sockets, and can
       kill them. By default there is one worker, and the test's calls start inside it.
+    * ``replay``: unload each run of a workflow after each step, and replay it. This finds code that would be stuck
+      after a crash.
     """
     if start is not None and (not isinstance(start, datetime) or start.tzinfo is None):
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")
@@ -326,7 +343,8 @@ async def run_app(
         aio.local() as client,
         contextlib.nullcontext() if workers is None else app.connect(client) as outside,
     ):
-        rig = AppRig(client, outside, own_store, run, float(int(time.time())) if start is None else start.timestamp())
+        now = float(int(time.time())) if start is None else start.timestamp()
+        rig = AppRig(client, outside, own_store, run, now, replay)
         with use_outside(rig.clock):
             try:
                 for _ in range(workers or 1):

@@ -173,7 +173,9 @@ class Attempt:
     async def _begin_trial(self, stack: contextlib.AsyncExitStack) -> bool:
         """Store the mark that shows this attempt if it ends the worker, and return whether it may run."""
         site, entry, trials = self._site, self.entry, self._site.engine.host.trials
-        trial = "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
+        trial = (
+            "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
+        )
         if trial == "fail":
             entry.epoch = 0  # it stays a suspect, so that each further death counts
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
@@ -273,7 +275,7 @@ class Attempt:
             self._receive(answer)
 
     async def _skip(self, error: Error) -> None:
-        """Make sure that the call cannot take effect later, unless it has. The receiver keeps the error for a replay."""
+        """Make sure that the call cannot take effect later, unless it has. The receiver keeps the error."""
         self._task = None
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)

@@ -12,11 +12,9 @@ from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 import msgspec
 
 from quorate.app.hosting.activation import Activation
-from quorate.app.hosting.invocation import Invocation, Refused
+from quorate.app.hosting.invocation import Refused
 from quorate.app.model.clock import Duration, to_seconds
-from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.component import Component
-from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing

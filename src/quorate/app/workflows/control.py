@@ -96,7 +96,9 @@ class RunControl:
 
     def _at(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
         if workflow not in (known := workflows_of(self._table)):
-            raise InvalidArgument(f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}")
+            raise InvalidArgument(
+                f"no worker hosts a workflow {workflow!r}: expected one of {', '.join(known) or 'none'}"
+            )
         definition = _definition(self._app, workflow, self._table.declarations[workflow])
         key = definition.encode_key(id)
         return self._caller.reference(definition, key, definition.slot_of(key), self._timeout, idempotency_key)
@@ -153,7 +155,9 @@ def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepRep
     for key, entry in (attempted | under_way).items():
         if key not in done:
             is_running = key in under_way and entry.kind in ("step", "call", "read")
-            yield _report_of(entry, "running" if is_running else "waiting" if journal.record.ended is None else "canceled")
+            yield _report_of(
+                entry, "running" if is_running else "waiting" if journal.record.ended is None else "canceled"
+            )
     if not under_way:
         for entry in journal.record.waits:
             if entry.kind in ("sleep", "signal", "child"):
@@ -162,7 +166,9 @@ def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepRep
 
 def _report_of(entry: Entry, state: Any) -> StepReport:
     ended, until = (None if time is None else to_datetime(time) for time in (entry.ended, entry.until))
-    failures = tuple(AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures)
+    failures = tuple(
+        AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures
+    )
     arguments = entry.arguments
     if arguments and entry.kind == "call" and entry.name.endswith((".start", ".follow")):
         arguments = _without_parent(arguments)

@@ -391,8 +391,11 @@ class Driver:
         replay, stored = self.replay, self._stored
         self._is_poked = replay.has_new_waits = False
         ending = replay.ending
-        if ending is not None and max(len(ending.value), len(ending.error.declared if ending.error else b"")) > stored.value_max:
-            reason = f"what run() returns, raises or restarts with has over {stored.value_max:,} bytes: store it elsewhere"
+        if (
+            ending is not None
+            and max(len(ending.value), len(ending.error.declared if ending.error else b"")) > stored.value_max
+        ):
+            reason = f"the result, error or new input has over {stored.value_max:,} bytes: store the data elsewhere"
             replay.refuse(reason, self._program.first_line)
         if replay.fault is not None:
             await self._become_stuck(replay.fault)
@@ -444,7 +447,9 @@ class Driver:
                 outcomes.append((step.key, entry))
         self._ready += [key for key, entry in self._paused.items() if not self._must_wait(replay.steps[key], entry)]
         has_work = outcomes or self._attempts or self._finished or self._ready
-        is_waiting = not (has_work or any(step.key in replay.steps and step.key not in self._paused for step in replay.changed))
+        is_waiting = not (
+            has_work or any(step.key in replay.steps and step.key not in self._paused for step in replay.changed)
+        )
         waits = [step for step in replay.waits.values() if event is None or step.key != event[0]]
         times = [one.until for one in (*waits, *self._paused.values()) if one.until is not None]
         now, timer = self._engine.clock.now(), min(times, default=None)

@@ -42,7 +42,9 @@ def current_replay(action: str) -> Replay:
         reason = f"{action} is used inside the step {context.name}(): use it in run(), or call a plain method instead"
         context.mistake = reason, context.program.line_in(stack_of(sys._getframe()))
         raise ConfigError(reason)
-    raise ConfigError(f"{action} works only inside run() of a workflow: start a run with `await Workflow.at(id).start()`")
+    raise ConfigError(
+        f"{action} works only inside run() of a workflow: start a run with `await Workflow.at(id).start()`"
+    )
 
 
 @final
@@ -119,7 +121,9 @@ class WorkflowHandle(Reference, Generic[In, Out]):
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:
             known = ", ".join(f"{program.cls.__name__}.{name}" for name in program.signals) or "none"
-            raise InvalidArgument(f"invalid signal {signal!r} for {self!r}: expected one of its class, which has {known}")
+            raise InvalidArgument(
+                f"invalid signal {signal!r} for {self!r}: expected one of its class, which has {known}"
+            )
         if idempotency_key is not None and not (isinstance(idempotency_key, str) and idempotency_key):
             raise InvalidArgument(f"invalid idempotency_key={idempotency_key!r}: expected text that is not empty")
         program.encode(value, program.signals[signal.name], f"the signal {signal.name}")

@@ -55,7 +55,10 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, error: BaseException, exceptions: Exceptions) -> Error | None:
         """Return the stored form of an exception that may end a run, or None for a bug."""
-        if isinstance(members := getattr(error, "exceptions", None), tuple) and "ExceptionGroup" in type(error).__name__:
+        if (
+            isinstance(members := getattr(error, "exceptions", None), tuple)
+            and "ExceptionGroup" in type(error).__name__
+        ):
             errors = [cls.of(member, exceptions) for member in members]
             return None if None in errors else errors[0]
         if isinstance(error, StepFailed):
@@ -141,7 +144,7 @@ class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     known_patches: tuple[str, ...] = ()
     """The names for which ``patched()`` was true, and those in the code that began this incarnation."""
     cancel: Literal["", "requested", "raised"] = ""
-    signals: dict[str, tuple[int, int]] = {}
+    signals: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     """For each name with unread signals, the number of the first and of the one after the last."""
     parents: int = 0
     timer: float | None = None

@@ -1,4 +1,4 @@
-"""The event loop of one run. It has no I/O and no timers, so what its tasks do depends only on the outcomes it is given.
+"""The event loop of one run. It has no I/O and no timers, so its tasks depend only on the outcomes that they get.
 
 Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio work in it as they do anywhere.
 """
@@ -86,7 +86,9 @@ class RunLoop(asyncio.AbstractEventLoop):
         pass
 
     def _refuse_foreign(self, *arguments: Any, **named: Any) -> asyncio.Future[Any]:
-        self.refuse("run() uses a socket, a thread or a process, which a replay would do again: move that into a @q.step")
+        self.refuse(
+            "run() uses a socket, a thread or a process, which a replay would do again: move that into a @q.step"
+        )
         return self.create_future()
 
     def create_future(self) -> asyncio.Future[Any]:

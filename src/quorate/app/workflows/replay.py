@@ -371,7 +371,9 @@ class Replay:
         reason = "run() catches BaseException or CancelledError, and goes on while it is unloaded: raise it again"
         self.warning = self.warning or Fault(reason, line)
 
-    def _prepare(self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
+    def _prepare(
+        self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> Step:
         step = Step(kind, name, self.line(), method.decode_result)
         step.method = method
         try:

@@ -165,7 +165,9 @@ class StoredRun:
                 f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals: try again when it has waited for some"
             )
         first, end = signals.get(name, (0, 0))
-        await self.state.map("signals", Entry).put(f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value))
+        await self.state.map("signals", Entry).put(
+            f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value)
+        )
         return {**signals, name: (first, end + 1)}
 
     async def next_signal(self, name: str) -> Entry | None:

@@ -89,9 +89,7 @@ class Workflow(Generic[In, Out]):
             raise ConfigError(reason)
 
     @classmethod
-    def at(
-        cls, id: str, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None
-    ) -> WorkflowHandle[In, Out]:
+    def at(cls, id: str, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None) -> WorkflowHandle[In, Out]:
         """Return the handle of the run with this id. The options are those of :meth:`Component.at`."""
         definition = cls.__dict__.get("__quorate__")
         if definition is None:
