@@ -263,11 +263,11 @@ class Attempt:
                 self._prevent(failure)
         except InvalidArgument as error:
             is_final = is_workflow(step.reference)  # it has another input, has ended, or does not exist
-            failure = CallFailed(str(error), type="InvalidArgument", text=str(error))
+            refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
             if is_final and step.is_compensation:
                 self._succeed(_NONE)
             else:
-                self._fail(failure, Retry(attempts=1) if is_final else policy)
+                self._fail(refusal, Retry(attempts=1) if is_final else policy)
         except QuorateError as error:
             self._prevent(error)
         else:

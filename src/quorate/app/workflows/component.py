@@ -196,8 +196,8 @@ class Runs(Component[str]):
         if record.ended is not None:
             yield await self._stored.outcome()
         else:
-            is_stuck = record.status == "stuck"
-            yield Entry("end", f"it is stuck at {record.line}: {record.reason}" if is_stuck else "it goes on", 0.0)
+            doing = "it is stuck" if record.status == "stuck" else "it goes on"
+            yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
     # For other runs
 

@@ -451,7 +451,8 @@ class Driver:
             has_work or any(step.key in replay.steps and step.key not in self._paused for step in replay.changed)
         )
         waits = [step for step in replay.waits.values() if event is None or step.key != event[0]]
-        times = [one.until for one in (*waits, *self._paused.values()) if one.until is not None]
+        ends = [*(step.until for step in waits), *(entry.until for entry in self._paused.values())]
+        times = [time for time in ends if time is not None]
         now, timer = self._engine.clock.now(), min(times, default=None)
         if is_waiting:
             shown = itertools.chain(self._paused.values(), map(_entry_of, waits))

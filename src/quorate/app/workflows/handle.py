@@ -116,7 +116,7 @@ class WorkflowHandle(Reference, Generic[In, Out]):
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
         """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends none.
 
-        Raises InvalidArgument if the run does not exist or has ended, and Overloaded if it has 1,000 unread signals.
+        Raises InvalidArgument if the run does not exist or has ended, and Overloaded if 1,000 of these are unread.
         """
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:

@@ -27,7 +27,7 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
-class RunLoop(asyncio.AbstractEventLoop):
+class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
     """Runs callbacks only inside :meth:`drain`. ``refuse`` is told why the code cannot be replayed.
 
     A refused await never ends. An exception could be caught in a loop, which would block the worker.

@@ -150,7 +150,7 @@ class Replay:
     ) -> None:
         self.program: Final = program
         self.id: Final = id
-        self.loop: Final = RunLoop(runtime.loop, self.refuse)
+        self.loop: Final = RunLoop(runtime.loop, self.refuse)  # type: ignore[abstract]
         self.steps: Final[dict[str, Step]] = {}
         self.waits: Final[dict[str, Step]] = {}
         self.changed: list[Step] = []
@@ -162,7 +162,7 @@ class Replay:
         self.ending: Ending | None = None
         self.warning: Fault | None = None
         """A mistake that does no harm to the run."""
-        self.instance: Any = program.cls.__new__(program.cls)
+        self.instance: Any = object.__new__(program.cls)
         vars(self.instance).update(resources, id=id, _replay=self)
         self._record = record
         self._stored = -1

@@ -45,7 +45,7 @@ class StoredRun:
 
     async def load(self) -> None:
         """Read the record."""
-        record: Record | None = await self.state.get(Record, default=None)  # type: ignore[arg-type]
+        record: Record | None = await self.state.get(Record, default=None)
         if record is not None:
             self.record, self.exists = record, True
 
@@ -160,11 +160,11 @@ class StoredRun:
     async def add_signal(self, name: str, value: bytes) -> dict[str, tuple[int, int]]:
         """Store a signal, and return the new ``signals`` of the record. Raises Overloaded."""
         signals = self.record.signals
-        if sum(end - first for first, end in signals.values()) >= UNREAD_MAX:
-            raise Overloaded(
-                f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals: try again when it has waited for some"
-            )
         first, end = signals.get(name, (0, 0))
+        if end - first >= UNREAD_MAX:  # for each name, so that no flood keeps out the signal that the run waits for
+            raise Overloaded(
+                f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has waited for some"
+            )
         await self.state.map("signals", Entry).put(
             f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value)
         )

@@ -1,0 +1,124 @@
+"""What operators, middleware and traces see of a run."""
+
+import msgspec
+import pytest
+from opentelemetry.sdk.trace import TracerProvider, export
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+import quorate.app as q
+from app.event_loop import in_event_loop
+from app.rig import PATIENCE
+from app.workflows.scripted import DAY, World, in_world, running
+from quorate import InvalidArgument
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.runs import control_runs, count_runs, list_runs
+from quorate.app.hosting.backlog import BacklogCounter
+from quorate.app.workflows import component
+from quorate.app.workflows.control import workflows_of
+
+
+@in_world
+async def test_operator_reads_and_changes_runs_without_the_code(world, monkeypatch):
+    async def script(self, input):
+        self.on_failure(self.do, "undo")
+        await self.do("a", {"n": 1})
+        await world.Stock.at("x").add(2)
+        return (await self.paid.wait(timeout=DAY)).id
+
+    async def broken(self, input):
+        self.on_failure(self.do, "undo")
+        raise KeyError("sku")
+
+    monkeypatch.setattr(component, "PAGE_ENTRIES", 2)
+    world.failures["a"] = 1
+    await world.run(script, input=[1])
+    stuck = await world.run(broken, "stuck")
+    async with open_admin(world.rig.client, "flows") as admin:
+        runs = control_runs(admin)
+        assert workflows_of(admin.table) == ["Flow"]
+        (step,) = (await runs.report("Flow", "run")).steps
+        assert (step.state, (step.until - step.started).seconds) == ("waiting", 10)
+        await world.rig.clock.advance(10)
+        report = msgspec.to_builtins(await runs.report("Flow", "run"))
+        assert [
+            (s["kind"], s["name"], s["state"], s["attempts"], s["arguments"], s["value"]) for s in report["steps"]
+        ] == [
+            ("step", "do", "completed", 2, ["a", {"n": 1}], "A"),
+            ("call", "Stock 'x'.add", "completed", 1, [2, ""], 2),
+            ("signal", "signal paid", "waiting", 0, None, None),
+        ]
+        assert (report["input"], report["steps"][0]["failures"][0]["error"]) == ([1], "ConnectionError: a is away")
+
+        assert (await count_runs(admin, "Flow"), await count_runs(admin, "Flow", "stuck")) == (2, 1)
+        page, cursor = await list_runs(admin, "Flow", None, limit=1)
+        assert page == [await runs.status("Flow", "run")]
+        assert await list_runs(admin, "Flow", None, after=cursor) == ([await stuck.status()], None)
+
+        for name, value, text in ("paid", {"id": 1}, "does not fit Payment"), ("pay", 1, "Flow has go, paid"):
+            with pytest.raises(InvalidArgument, match=text):
+                await runs.signal("Flow", "run", name, value)
+        with pytest.raises(InvalidArgument, match="is not stuck"):
+            await runs.resume("Flow", "run")
+        with pytest.raises(InvalidArgument, match="expected one of Flow"):
+            await runs.cancel("Stock", "x")
+        await runs.signal("Flow", "run", "paid", {"id": "p"})
+        await runs.end("Flow", "stuck")
+        await world.rig.settle()
+        assert (await runs.report("Flow", "run")).result == "p"
+    with pytest.raises(q.Canceled, match="ended by an operator"):
+        await stuck.result()
+    assert "undo" not in world.log
+
+
+@in_world
+async def test_operator_ends_a_run_whose_step_is_running(world):
+    run = await world.start(lambda self, input: self.do("gate"))
+    await world.gates["gate"].reached()
+    assert [step.state for step in (await world.control.report("Flow", "run")).steps] == ["running"]
+    await world.control.end("Flow", "run")
+    await world.rig.settle()
+    assert ((await run.status()).status, world.gates["gate"].cancellations) == ("canceled", 1)
+
+
+@in_world
+async def test_reminder_of_a_stuck_run_is_not_overdue(world):
+    await world.run(lambda self, input: None)
+    await world.rig.clock.advance(DAY)
+    worker = world.rig.running
+    backlog = await BacklogCounter(worker.store, worker.watcher.table, worker.clock).count()
+    assert not any(pile.count for pile in msgspec.structs.astuple(backlog["Flow"]))
+
+
+@in_event_loop
+async def test_run_is_one_trace_and_a_replay_repeats_no_span():
+    world, provider, exporter, seen = World(), TracerProvider(), InMemorySpanExporter(), []
+    provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+    world.app.enable_tracing(provider)
+
+    @world.app.middleware
+    async def note(call, proceed):
+        seen.append((call.kind, call.method, call.headers.get("user")))
+        return await proceed()
+
+    async def script(self, input):
+        await self.do("a")
+        await self.sleep(60)
+        await world.Stock.at("x").add(1)
+        await world.Flow.at("child").start(None)
+        await world.Flow.at("child").result()
+
+    world.scripts["child"] = lambda self, input: self.in_thread()
+    async with running(world, replay=True):
+        with q.headers(user="anna"):
+            run = await world.run(script)
+        await world.rig.clock.advance(60)
+        spans = exporter.get_finished_spans()
+        assert len({span.context.trace_id for span in spans}) == 1
+        assert sorted(span.name for span in spans if not span.name.startswith("commit")) == [
+            "Flow.do", "Flow.follow", "Flow.in_thread", "Flow.start", "Flow.start", "Stock.add",
+        ]  # fmt: skip
+        assert seen == [
+            ("call", "start", "anna"), ("step", "do", "anna"), ("message", "add", "anna"),
+            ("message", "follow", "anna"), ("step", "in_thread", "anna"),
+        ]  # fmt: skip
+        await run.result(timeout=PATIENCE)

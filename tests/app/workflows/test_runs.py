@@ -1,0 +1,660 @@
+"""The life of a run: steps, calls, waits, children, errors, cancel and restart."""
+
+import asyncio
+import gc
+import sys
+import weakref
+from datetime import timedelta
+
+import pytest
+
+import quorate.app as q
+from app.event_loop import in_event_loop
+from app.rig import PATIENCE, TappedStore, until
+from app.workflows.scripted import DAY, Declined, Payment, World, in_world, running
+from quorate import InvalidArgument, RequestTimeout
+from quorate.app.state.runs import HOLD_SECONDS
+from quorate.app.workflows import driver
+
+needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
+
+
+async def wait_for_payment(self, input):
+    return (await self.paid.wait()).id
+
+
+async def count_rows(world):
+    space = world.rig.running.client
+    return {
+        row.key for folder in ("state", "reminders", "timed", "entries") for row in await space.range(prefix=folder)
+    }
+
+
+@pytest.mark.parametrize("replay", [False, True])
+@in_event_loop
+async def test_run_returns_its_result_and_each_step_runs_once(replay):
+    passes = []
+
+    async def script(self, input):
+        passes.append(input)
+        first = await self.do("a")
+        total = await world.Stock.at("x").add(2)
+        return [first, total, await world.Stock.at("x").total(), await self.in_thread()]
+
+    async with running(World(), replay=replay, workers=2) as world:
+        run = await world.start(script, input=7)
+        assert await run.result(timeout=PATIENCE) == ["A", 2, 2, True]
+        status = await run.status()
+    assert (status.status, status.steps, status.id, world.log) == ("completed", 4, "run", ["a"])
+    assert passes == [7] * (5 if replay else 1)
+
+
+@in_world
+async def test_id_has_one_run_until_its_retention_has_passed(world):
+    async def script(self, input):
+        await world.Stock.at("x").add(1)
+        return await self.do("a")
+
+    run = await world.run(script, input=1)
+    await run.start(1)
+    with pytest.raises(InvalidArgument, match="another input"):
+        await run.start(2)
+    await world.rig.clock.advance(DAY - 1)
+    assert await run.result() == "A"
+    await world.rig.clock.advance(1)
+    for call in (run.status, run.result, run.cancel, lambda: run.signal(world.Flow.go, 1)):
+        with pytest.raises(InvalidArgument, match="does not exist"):
+            await call()
+    await world.rig.clock.advance(DAY)
+    assert await count_rows(world) == {b"state/Stock/x"}
+    await run.start(2)
+    assert await run.result(timeout=PATIENCE) == "A"
+    assert len(set(world.ids)) == 2
+
+
+@in_world
+async def test_step_costs_one_commit_of_one_entry(world):
+    async def script(self, count):
+        for _ in range(count):
+            await self.do("a")
+
+    await world.run(script, "first", 1)
+    store = world.rig.running.store
+    commits, commit = [], store.commit
+    store.commit = lambda one: commits.append(one) or commit(one)
+    await world.run(script, "second", 50)
+    assert len(commits) == 52
+    assert {(one.head, len(one.entries)) for one in commits[1:-1]} == {(None, 1)}
+
+
+@in_world
+async def test_outcome_is_durable_before_the_run_sees_it(world):
+    seen = []
+
+    async def script(self, input):
+        seen.append(await self.do("gate"))
+
+    await world.start(script)
+    await world.gates["gate"].reached()
+    store = world.rig.running.store
+    tapped = TappedStore(type("Plain", (), {"commit": staticmethod(store.commit)})())
+    store.commit, held = tapped.commit, tapped.hold_next_commit()
+    world.gates["gate"].open()
+    await held.reached()
+    assert not seen
+    held.open()
+    await world.rig.settle()
+    assert seen == ["GATE"]
+
+
+@in_world
+async def test_crash_repeats_only_the_open_step_under_the_same_id(world):
+    async def script(self, input):
+        return [await self.do("a"), await self.do("gate")]
+
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    assert (await run.status()).steps == 1
+    with pytest.raises(RequestTimeout, match="it goes on"):
+        await run.result(timeout=0)
+    await world.rig.crash(run)
+    await world.gates["gate"].reached(2)
+    world.gates["gate"].open()
+    assert await run.result(timeout=PATIENCE) == ["A", "GATE"]
+    assert world.log == ["a", "gate", "gate"]
+    assert world.ids[0] != world.ids[1] == world.ids[2]
+
+
+@in_world(workers=2)
+async def test_run_continues_on_another_worker_without_being_asked(world):
+    async def script(self, input):
+        return [await self.do("a"), await self.do("gate"), await self.do("b")]
+
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    await world.rig.kill(world.rig.worker_of(run))
+    world.gates["gate"].open()
+    await until(lambda: world.log, ["a", "gate", "gate", "b"])
+
+
+@in_world(workers=1)
+async def test_move_lets_a_running_step_finish(world, monkeypatch):
+    monkeypatch.setattr("quorate.app.workflows.component.FINISH_SECONDS", PATIENCE)
+    monkeypatch.setattr("quorate.app.placement.membership.HANDOVER_SECONDS", PATIENCE)
+
+    async def script(self, input):
+        return [await self.do("gate"), await self.do("b")]
+
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    old = world.rig.workers.pop()
+    (activation,) = old.host.activations()
+    stopping = asyncio.ensure_future(old.__aexit__(None, None, None))
+    await until(lambda: activation.ending is not None)
+    world.gates["gate"].open()
+    await stopping
+    assert world.log == ["gate"]
+    await world.rig.start_worker()
+    assert await run.result(timeout=PATIENCE) == ["GATE", "B"]
+    assert world.log == ["gate", "b"]
+
+
+@in_world
+async def test_replay_keeps_the_order_of_concurrent_outcomes(world):
+    async def script(self, input):
+        order = []
+
+        async def branch(name):
+            await self.do(name)
+            order.append(await self.do(f"after {name}"))
+
+        await asyncio.gather(branch("gate 1"), branch("gate 2"))
+        await self.go.wait()
+        return order
+
+    run = await world.start(script)
+    world.gates["gate 2"].open()
+    await until(lambda: "after gate 2" in world.log)
+    world.gates["gate 1"].open()
+    await world.rig.settle()
+    await run.signal(world.Flow.go, None)
+    assert await run.result(timeout=PATIENCE) == ["AFTER GATE 2", "AFTER GATE 1"]
+    assert len(world.log) == 4
+
+
+@in_world
+async def test_many_concurrent_steps_share_commits(world):
+    async def script(self, input):
+        return await asyncio.gather(*(self.do(f"s{number}") for number in range(300)))
+
+    assert await (await world.run(script)).result() == [f"S{number}" for number in range(300)]
+
+
+@in_world
+async def test_now_is_the_time_of_the_last_outcome(world):
+    async def script(self, input):
+        began = q.now()
+        await self.sleep(timedelta(days=40))
+        woke = q.now()
+        await self.go.wait()
+        return [(woke - began).days, (q.now() - began).days]
+
+    run = await world.run(script)
+    assert (await run.status()).waits == ("sleep",)
+    await world.rig.clock.advance(50 * DAY)
+    await run.signal(world.Flow.go, None)
+    assert await run.result(timeout=PATIENCE) == [40, 50]
+
+
+@in_world
+async def test_step_is_retried_by_its_policy_and_then_fails(world):
+    async def script(self, input):
+        await self.do("a")
+        await self.do("b")
+
+    world.failures.update(a=2, b=3)
+    run = await world.run(script)
+    for seconds, log in (9, "a"), (1, "aa"), (19, "aa"), (1, "aaab"), (30, "aaabbb"):
+        await world.rig.clock.advance(seconds)
+        assert "".join(world.log) == log
+    with pytest.raises(q.StepFailed, match="do failed after 3 attempts: ConnectionError: b is away") as raised:
+        await run.result()
+    assert (raised.value.type, (await run.status()).status) == ("ConnectionError", "failed")
+
+
+@in_world
+async def test_step_that_runs_past_its_timeout_fails(world):
+    async def script(self, input):
+        await self.hurry("gate")
+
+    with pytest.raises(q.StepFailed, match="TimeoutError"):
+        await (await world.run(script)).result()
+
+
+@in_world
+async def test_concurrency_limits_the_attempts_of_all_runs(world):
+    async def script(self, input):
+        await self.limited("gate")
+
+    runs = [await world.start(script, f"run {number}") for number in range(5)]
+    await until(
+        lambda: len(world.rig.running.engine._limits[next(iter(world.rig.running.engine._limits))]._waiters or ()), 3
+    )
+    assert world.gates["gate"].arrivals == 2
+    world.gates["gate"].open()
+    await asyncio.gather(*(run.result(timeout=PATIENCE) for run in runs))
+
+
+@in_world(replay=True)
+async def test_declared_error_runs_compensations_in_reverse_without_limit(world):
+    async def script(self, input):
+        self.on_failure(world.Stock.at("x").add, -5, "undo stock")
+        await world.Stock.at("x").add(5)
+        self.on_failure(self.do, "undo charge")
+        await self.do("decline")
+
+    world.failures["undo charge"] = 6
+    run = await world.run(script)
+    await run.cancel()
+    await world.rig.clock.advance(1000)
+    with pytest.raises(Declined) as raised:
+        await run.result()
+    assert raised.value.code == 402
+    assert world.log == ["decline", *["undo charge"] * 7, "undo stock"]
+    assert (await world.Stock.at("x").total(), (await run.status()).status) == (0, "failed")
+
+
+@needs_groups
+@in_world(replay=True)
+async def test_task_group_fails_with_its_first_error_after_its_steps_are_settled(world):
+    async def script(self, input):
+        self.on_failure(self.do, "undo")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.do("gate"))
+            group.create_task(self.do("decline"))
+
+    with pytest.raises(Declined):
+        await (await world.run(script)).result()
+    assert (world.log, world.gates["gate"].cancellations) == (["gate", "decline", "undo"], 1)
+
+
+@in_world
+async def test_compensation_that_raises_a_declared_error_is_stuck_until_it_is_resumed(world):
+    async def refuse(self):
+        raise Declined(1)
+
+    async def script(self, input):
+        self.on_failure(self.evaluate, "undo")  # here
+        raise Declined(2)
+
+    world.scripts["undo"] = refuse
+    run = await world.run(script)
+    await world.assert_stuck(run, "the compensation evaluate raised Declined")
+    world.scripts["undo"] = lambda self: world.act("undone")
+    await world.control.resume("Flow", "run")
+    with pytest.raises(Declined, match="2"):
+        await run.result(timeout=PATIENCE)
+
+
+# Calls
+
+
+@in_world
+async def test_call_follows_the_retry_of_its_receiver(world):
+    async def script(self, input):
+        with pytest.raises(Declined):
+            await world.Stock.at("x").add(1, "decline")
+        await world.Stock.at("x", timeout=0).add(1, "a")
+
+    world.failures["a"] = 3
+    run = await world.run(script)
+    await world.rig.clock.advance(14)
+    assert world.log == ["decline", "a", "a"]
+    await world.rig.clock.advance(1)
+    with pytest.raises(q.StepFailed, match=r"Stock 'x'\.add failed after 3 attempts"):
+        await run.result()
+
+
+@in_world
+async def test_compensation_does_not_overtake_a_call(world):
+    async def script(self, input):
+        self.on_failure(self.do, "undo")
+        await world.Stock.at("x").add(1, "gate")
+
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    await run.cancel()
+    (stock,) = [one for one in world.rig.running.host.activations() if repr(one) == "Stock 'x'"]
+    await until(lambda: stock.has_waiting)  # the skip
+    assert world.log == ["gate"]
+    world.gates["gate"].open()
+    with pytest.raises(q.Canceled):
+        await run.result(timeout=PATIENCE)
+    assert (world.log, await world.Stock.at("x").total()) == (["gate", "undo"], 1)
+    assert (await run.status()).status == "canceled"
+
+
+async def lose_outcome_of_call(world, script):
+    """Leave a run stuck by a bug, with a call that has taken effect and has no outcome."""
+
+    async def broken(self, input):
+        task = asyncio.ensure_future(script(self, input))
+        await self.go.wait()
+        raise KeyError(task)
+
+    run = await world.start(broken)
+    await world.gates["gate"].reached()
+    await run.signal(world.Flow.go, None)
+    await until(lambda: status_of(run), "stuck")
+    world.gates["gate"].open()
+    await world.rig.settle()
+
+    async def mended(self, input):
+        task = asyncio.ensure_future(script(self, input))
+        await self.go.wait()
+        return await task
+
+    world.scripts["run"] = mended
+    return run
+
+
+async def status_of(run):
+    return (await run.status()).status
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@in_world
+async def test_call_and_its_nested_call_take_effect_once_after_any_time(world, fails):
+    async def script(self, input):
+        return await world.Stock.at("x").pass_on("y", "gate")
+
+    world.failures["gate"] = fails  # then only the nested call has a result
+    run = await lose_outcome_of_call(world, script)
+    await world.rig.clock.advance(30 * DAY)
+    await world.control.resume("Flow", "run")
+    assert await run.result(timeout=PATIENCE) == 1
+    assert (await world.Stock.at("y").total(), len(world.log)) == (1, 1 + fails)
+    await world.rig.clock.advance(DAY / 2)
+    assert not [key for key in await count_rows(world) if b"step:" in key]
+
+
+@in_world
+async def test_results_of_calls_are_released_while_the_run_waits(world):
+    async def script(self, input):
+        await world.Stock.at("x").add(1)
+        await self.go.wait()
+
+    await world.run(script)
+    assert [key for key in await count_rows(world) if b"step" in key and b"Stock/" in key and b"Flow/" not in key]
+    await world.rig.clock.advance(2 * HOLD_SECONDS)
+    assert not [key for key in await count_rows(world) if b"step:" in key]
+
+
+@in_world
+async def test_run_is_stuck_if_an_erase_has_removed_the_result_of_its_call(world):
+    async def script(self, input):
+        return await world.Stock.at("x").add(1, "gate")  # here
+
+    run = await lose_outcome_of_call(world, script)
+    await world.Stock.at("x").remove()
+    await world.rig.clock.advance(10 * DAY)
+    await world.control.resume("Flow", "run")
+    await world.assert_stuck(run, "its result was erased")
+    assert await world.Stock.at("x").total() == 0
+
+
+@in_world(workers=2)
+async def test_call_of_a_former_owner_is_refused(world):
+    async def script(self, input):
+        await world.Stock.at("x").add(1)
+
+    sent = []
+    for worker in world.rig.workers:
+        receive = worker.host.receive
+        worker.host.receive = lambda call, *rest, receive=receive: sent.append(call) or receive(call, *rest)
+    run = await world.run(script)
+    (late,) = [call for call in sent if call.method == "Stock.add"]
+    await world.rig.kill(world.rig.worker_of(run))
+    await world.rig.clock.advance(3 * DAY)
+    stock, worker = world.Stock.at("x"), world.rig.workers[0]
+    (answer,) = await worker.caller.send_once(worker.watcher.table.claim("Stock", stock.slot), [late])
+    assert "does not belong to its worker any more" in str(answer)
+    assert await stock.total() == 1
+
+
+# Signals and cancel
+
+
+@in_world(replay=True)
+async def test_signals_are_kept_in_order_and_once_for_each_key(world):
+    async def script(self, input):
+        await self.go.wait()
+        return [(await self.paid.wait()).id for _ in range(3)]
+
+    run = await world.run(script)
+    for id in "aabc":
+        await run.signal(world.Flow.paid, Payment(id), idempotency_key=id)
+    await run.signal(world.Flow.go, None)
+    assert await run.result(timeout=PATIENCE) == ["a", "b", "c"]
+    await run.signal(world.Flow.paid, Payment("a"), idempotency_key="a")
+    with pytest.raises(InvalidArgument, match="has ended as completed"):
+        await run.signal(world.Flow.go, None)
+
+
+@in_world
+async def test_transaction_starts_and_signals_a_run_by_messages(world):
+    world.scripts["sent"] = wait_for_payment
+    await world.Stock.at("x").order("sent")
+    await world.rig.settle()
+    assert await world.Flow.at("sent").result() == "by message"
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(59, ["first", "p"]), (61, ["second", "p"])])
+@in_world
+async def test_signal_or_timeout_wins_by_its_time_even_if_the_run_looks_later(world, seconds, expected):
+    async def broken(self, input):
+        raise KeyError
+
+    async def script(self, input):
+        try:
+            return ["first", (await self.paid.wait(timeout=60)).id]
+        except q.WaitTimeout:
+            return ["second", (await self.paid.wait(timeout=0)).id]
+
+    run = await world.run(broken)
+    await world.rig.clock.advance(seconds)
+    await run.signal(world.Flow.paid, Payment("p"))
+    await world.rig.clock.advance(DAY)
+    world.scripts["run"] = script
+    await world.control.resume("Flow", "run")
+    assert await run.result(timeout=PATIENCE) == expected
+
+
+@in_world(replay=True)
+async def test_wait_that_loses_a_race_consumes_no_signal(world):
+    async def script(self, input):
+        tasks = [asyncio.create_task(self.paid.wait()), asyncio.create_task(self.sleep(5))]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        tasks[0].cancel()
+        await self.go.wait()
+        return (await self.paid.wait()).id
+
+    run = await world.run(script)
+    await world.rig.clock.advance(5)
+    await run.signal(world.Flow.paid, Payment("kept"))
+    await run.signal(world.Flow.go, None)
+    assert await run.result(timeout=PATIENCE) == "kept"
+
+
+@in_world(replay=True)
+async def test_cancel_reaches_every_pending_await_once(world):
+    async def script(self, input):
+        awaits = [self.do("fails"), self.do("gate"), self.sleep(DAY), self.paid.wait()]
+        errors = await asyncio.gather(*awaits, return_exceptions=True)
+        return [[type(error).__name__ for error in errors], await self.do("cleanup")]
+
+    world.failures["fails"] = 1
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    await run.cancel()
+    await run.cancel()
+    assert await run.result(timeout=PATIENCE) == [["Canceled"] * 4, "CLEANUP"]
+    assert world.log == ["fails", "gate", "cleanup"]
+
+
+# Unloading
+
+
+@in_world
+async def test_waiting_run_is_unloaded_without_effects(world):
+    instances = []
+
+    async def script(self, input):
+        instances.append(weakref.ref(self))
+        try:
+            await self.go.wait()
+        finally:
+            await world.Stock.at("x").add(1)
+            await self.do("finally")
+
+    run = await world.run(script)
+    await world.rig.clock.advance(60)
+    gc.collect()
+    assert (instances[0](), world.rig.running.host.active["Flow"]) == (None, 0)
+    assert (world.log, await world.Stock.at("x").total()) == ([], 0)
+    await run.signal(world.Flow.go, None)
+    await run.result(timeout=PATIENCE)
+    assert (world.log, await world.Stock.at("x").total()) == (["finally"], 1)
+
+
+@in_world
+async def test_run_with_a_long_journal_is_not_replayed_for_each_signal(world):
+    passes = []
+
+    async def script(self, input):
+        passes.append(1)
+        for _ in range(driver.LINGER_STEPS):
+            await self.do("a")
+        while await self.go.wait():
+            pass
+
+    run = await world.run(script)
+    for _ in range(5):
+        await run.signal(world.Flow.go, True)
+        await world.rig.settle()
+    assert len(passes) == 1
+    await world.rig.clock.advance(60)
+    assert world.rig.running.host.active["Flow"] == 0
+    await run.signal(world.Flow.go, False)
+    await run.result(timeout=PATIENCE)
+    assert len(passes) == 2
+
+
+# Children and restart
+
+
+@in_world(replay=True)
+async def test_outcome_of_a_child_outlasts_its_retention(world):
+    async def parent(self, input):
+        await world.Flow.at("child").start(None)
+        await world.Flow.at("child").signal(world.Flow.paid, Payment("from parent"))
+        await self.sleep(30 * DAY)
+        return await world.Flow.at("child").result()
+
+    world.scripts["child"] = wait_for_payment
+    run = await world.run(parent)
+    await world.rig.clock.advance(30 * DAY)
+    assert await run.result() == "from parent"
+    assert [status.id async for status in world.app.runs(world.Flow)] == ["run"]
+
+
+@in_world
+async def test_several_runs_wait_for_one_that_they_did_not_start(world):
+    async def child(self, input):
+        await self.go.wait()
+        await self.do("decline")
+
+    async def parent(self, input):
+        with pytest.raises(RequestTimeout):
+            await world.Flow.at("child").result(timeout=5)
+        with pytest.raises(q.StepFailed, match="does not exist"):
+            await world.Flow.at("nobody").result()
+        await world.Flow.at("child").result()
+
+    first = await world.run(child, "child")
+    parents = [await world.run(parent, f"parent {number}") for number in range(3)]
+    await world.rig.clock.advance(5)
+    await first.signal(world.Flow.go, None)
+    await world.rig.settle()
+    parents.append(await world.run(lambda self, input: world.Flow.at("child").result(), "late"))
+    for run in parents:
+        with pytest.raises(Declined):
+            await run.result(timeout=0)
+
+
+@in_world(replay=True)
+async def test_restart_keeps_signals_and_drops_compensations(world):
+    async def script(self, count):
+        self.on_failure(self.do, f"undo {count}")
+        background = asyncio.ensure_future(self.do("gate"))
+        await self.do("a")
+        if await self.go.wait() == "again":
+            self.restart(count + 1)
+        background.cancel()
+        raise Declined(count)
+
+    run = await world.start(script, input=0)
+    for value in ("again", "again", "stop"):
+        await run.signal(world.Flow.go, value)
+    with pytest.raises(Declined, match="2"):
+        await run.result(timeout=PATIENCE)
+    assert [name for name in world.log if name != "gate"] == ["a", "a", "a", "undo 2"]
+    assert len(set(world.ids)) == len(world.ids)
+    await run.start(0)
+
+
+@in_world
+async def test_restart_keeps_a_cancel_that_arrives_while_it_settles(world):
+    async def script(self, count):
+        if count:
+            await self.sleep(DAY)
+        call = asyncio.ensure_future(world.Stock.at("x").add(1, "gate"))
+        await self.go.wait()
+        self.restart(1 + call.done())
+
+    run = await world.start(script, input=0)
+    await world.gates["gate"].reached()
+    await run.signal(world.Flow.go, None)
+    await until(lambda: steps_of(run), 1)
+    await run.cancel()
+    world.gates["gate"].open()
+    with pytest.raises(q.Canceled):
+        await run.result(timeout=PATIENCE)
+
+
+async def steps_of(run):
+    return (await run.status()).steps
+
+
+@in_world
+async def test_runs_are_listed_by_status_and_start_time(world):
+    for id in ("c", "a", "b"):
+        await world.run(wait_for_payment, id)
+        await world.rig.clock.advance(1)
+    await world.Flow.at("a").cancel()
+    await world.rig.settle()
+    listed = [(status.id, status.status) async for status in world.app.runs(world.Flow)]
+    assert listed == [("a", "canceled"), ("c", "running"), ("b", "running")]
+    assert [status.waits async for status in world.app.runs(world.Flow, status="running")] == [("signal paid",)] * 2
+    with pytest.raises(InvalidArgument, match="expected one of running, stuck"):
+        world.app.runs(world.Flow, status="open")
+
+
+@in_event_loop
+async def test_app_without_workflows_has_no_engine():
+    from app.shop import app
+    from quorate.testing import run_app
+
+    async with run_app(app) as rig:
+        assert rig.running.engine is None
+        assert not app.extensions.hidden

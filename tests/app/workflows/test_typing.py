@@ -1,0 +1,38 @@
+"""mypy and pyright know the inputs, results, steps and signals of a workflow."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from app.test_typing import PYRIGHT, SOURCES
+
+PROGRAM = Path(__file__).with_name("typed.py")
+WRONG = {number for number, line in enumerate(PROGRAM.read_text("utf-8").splitlines(), 1) if "# wrong:" in line}
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def test_mypy_reports_exactly_the_wrong_lines(tmp_path):
+    pytest.importorskip("mypy")
+    shutil.copy(PROGRAM, tmp_path)
+    result = subprocess.run(
+        [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", PROGRAM.name],
+        cwd=tmp_path, env={"MYPYPATH": str(SOURCES), "PATH": ""}, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert set(map(int, re.findall(r"^typed\.py:(\d+): error", result.stdout, re.MULTILINE))) == WRONG, result.stdout
+
+
+@pytest.mark.skipif(PYRIGHT is None, reason="neither pyright nor basedpyright is installed")
+def test_pyright_reports_exactly_the_wrong_lines(tmp_path):
+    shutil.copy(PROGRAM, tmp_path)
+    settings = {"extraPaths": [str(SOURCES), str(Path(msgspec.__file__).parents[1])], "typeCheckingMode": "standard"}
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")
+    result = subprocess.run([PYRIGHT, "--outputjson", "-p", tmp_path], capture_output=True, text=True, check=False)
+    errors = [one for one in json.loads(result.stdout)["generalDiagnostics"] if one["severity"] == "error"]
+    assert {error["range"]["start"]["line"] + 1 for error in errors} == WRONG, result.stdout
