@@ -64,7 +64,7 @@ def test_modules_have_no_import_cycle(folder: str) -> None:
 
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
-    folders = ["model", "transport", "state", "placement", "calling", "hosting", "jobs", "admin"]
+    folders = ["model", "transport", "state", "placement", "calling", "hosting", "jobs", "workflows", "admin"]
 
     def level(module: str) -> int:
         folder = module.removeprefix("quorate.app.").partition(".")[0]

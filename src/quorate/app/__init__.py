@@ -19,6 +19,7 @@ The package is plain Python on the public asyncio client. Each layer uses only t
     application, running, sync     put the parts together
     metrics, tracing, checkup      observe a worker
     admin/       what the command line asks and does
+    workflows/   runs, their journal and its replay (start with driver.py)
     jobs/        schedules and their component
     hosting/     owned slots, activations, the life of a call (start with turns.py), reminders, the outbox
     calling/     references, routing, retries
@@ -48,10 +49,15 @@ from quorate.app.model.retry import Retry
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal import WorkflowStatus
+from quorate.app.workflows.workflow import Workflow, step, step_id
+from quorate.errors import Canceled, StepFailed, WaitTimeout
 
 __all__ = [
     "App",
     "CallInfo",
+    "Canceled",
     "Component",
     "Feed",
     "Index",
@@ -61,12 +67,20 @@ __all__ = [
     "Retry",
     "Run",
     "Running",
+    "Signal",
     "StateStore",
+    "StepFailed",
+    "WaitTimeout",
+    "Workflow",
+    "WorkflowHandle",
+    "WorkflowStatus",
     "call",
     "cast",
     "headers",
     "now",
     "read",
+    "step",
+    "step_id",
     "stream",
     "wait",
 ]

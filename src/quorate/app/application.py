@@ -34,6 +34,9 @@ from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
+from quorate.app.workflows.component import define_workflow, find_runs
+from quorate.app.workflows.journal import Status, WorkflowStatus
+from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member
@@ -43,6 +46,7 @@ __all__ = ["App"]
 P = ParamSpec("P")
 T = TypeVar("T")
 C = TypeVar("C", bound=type[Component[Any]])
+W = TypeVar("W", bound=type[Workflow[Any, Any]])
 E = TypeVar("E", bound=type[Exception])
 M = TypeVar("M", bound=Middleware)
 F = TypeVar("F", bound=Callable[..., Any])
@@ -183,6 +187,36 @@ class App:
             return cls
 
         return decorate if cls is None else decorate(cls)
+
+    @overload
+    def workflow(self, cls: W, /) -> W: ...
+    @overload
+    def workflow(
+        self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = ()
+    ) -> Callable[[W], W]: ...
+    def workflow(
+        self,
+        cls: Any = None,
+        *,
+        name: str | None = None,
+        retention: Duration = timedelta(days=7),
+        slots: int = 64,
+        where: Sequence[str] = (),
+    ) -> Any:
+        """Declare a :class:`~quorate.app.Workflow`. A run is erased ``retention`` after its end.
+
+        The other options are those of :meth:`sharded`.
+        """
+
+        def decorate(cls: W) -> W:
+            self._define(define_workflow(self._declarer, cls, name, retention, slots, check_labels(where)))
+            return cls
+
+        return decorate if cls is None else decorate(cls)
+
+    def runs(self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None) -> Listing[WorkflowStatus]:
+        """Yield the runs of a workflow, or those with one status, by status and start time."""
+        return find_runs(workflow, status)
 
     def error(self, cls: E, /) -> E:
         """Declare an exception that reaches callers as itself, with its attributes. Workers do not log it."""

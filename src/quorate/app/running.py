@@ -60,6 +60,7 @@ from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
+from quorate.app.workflows.engine import Engine, programs_of
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target"]
@@ -124,6 +125,8 @@ class Running:
         self.vitals: Vitals | None = None
         self.indexes: Indexes | None = None
         self.membership: Membership | None = None
+        self.engine: Engine | None = None
+        """Serves the runs of this worker; None if the app has no workflow."""
         self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
 
@@ -222,6 +225,9 @@ class Running:
             self.scheduler = Scheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({Scheduler: self.scheduler})
+        if programs := programs_of(definitions):
+            self.engine = Engine(host, self.caller, table, programs, self.resources)
+            self.resources.add({Engine: self.engine})
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
@@ -342,6 +348,8 @@ def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
         for attribute, function in inspect.getmembers(definition.cls, inspect.isfunction):
             if getattr(Component, attribute, None) is not function:
                 yield f"{name}.{attribute}()", function
+    for program in programs_of(app.definitions):
+        yield from program.functions()
     for name, job in app.jobs.items():
         yield f"the job {name}", job.function
     for subscription in app.subscriptions:

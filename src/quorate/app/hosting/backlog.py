@@ -18,6 +18,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.slots import Slot
 from quorate.app.placement.table import Table
 from quorate.app.state.messages import StoredMessage
+from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Listed, Row, StateStore
 from quorate.app.transport.waiting import wait_for
 
@@ -66,7 +67,7 @@ class BacklogCounter:
             now = self._clock.now()
             for row in rows:
                 age = now - time_of(row)
-                if age >= 0 or kind != "reminder":  # the clock of a sender may be ahead
+                if kind != "reminder" or (age >= 0 and row.name != RUNNING):  # the clock of a sender may be ahead
                     pile.count, pile.age = pile.count + 1, max(pile.age, age)
             if len(rows) < limit:
                 return pile
@@ -111,7 +112,7 @@ class BacklogCounter:
             now = self._clock.now()
             async for entry in self._store.due((component, slot), now):
                 if entry.due <= now:
-                    if entry.kind == "reminder":
+                    if entry.kind == "reminder" and entry.name != RUNNING:
                         pile.count, pile.age = pile.count + 1, max(pile.age, now - entry.due)
                     read += 1
                     if read >= ROWS_MAX:

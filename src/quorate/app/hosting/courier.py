@@ -35,6 +35,7 @@ from quorate.app.hosting.queues import Backlog, Queue
 from quorate.app.model.slots import Claim, SlotId
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.sweeps import sweep
 from quorate.app.state.window import Window
@@ -140,6 +141,8 @@ class Courier:
                 self.agenda.discard(chore)
                 self.agenda.failures.pop(chore, None)
                 self._facilities.problems.remove(owned, key, self._action(chore))
+                if entry.name == RUNNING:
+                    continue
             if entry.due is None or chore == previous or self.agenda.is_pausing(chore):
                 continue
             if entry.due:

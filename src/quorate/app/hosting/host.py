@@ -34,6 +34,7 @@ from quorate.app.hosting.outbox import Outbox
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.standalone import run_standalone
+from quorate.app.hosting.step_calls import STEP, StepCall
 from quorate.app.hosting.trials import Trials
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
@@ -99,7 +100,8 @@ class Host:
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
         self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
         self.courier: Final = Courier(facilities, watcher, storage.window, self.outbox, self._remind)
-        self._trials = Trials(lambda: self.is_alive())
+        self.trials: Final = Trials(lambda: self.is_alive())
+        self._table = watcher.table
         self._storage = storage
         self._caller = caller
         self._provide = provide
@@ -150,7 +152,10 @@ class Host:
             incoming = Idempotent(call, method, line, answer, arrived_at)
         else:
             line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
-            incoming = Delivery(call, method, line, answer, arrived_at, self._trials, self.facilities.deadlines)
+            if call.extra.message == STEP:
+                incoming = StepCall(call, method, line, answer, arrived_at, self.trials, self._table)
+            else:
+                incoming = Delivery(call, method, line, answer, arrived_at, self.trials, self.facilities.deadlines)
         if is_late:
             incoming.is_late = True
         incoming.outcomes = outcomes
@@ -282,7 +287,7 @@ class Host:
     async def _remind(self, chore: Chore) -> Verdict:
         if chore.owned.is_adopted or not reminders.has_reminders(chore.owned.definition):
             return Done()  # it stays for its own daemon, or for a version of the app that handles it
-        return await reminders.deliver(chore, functools.partial(self.invoke, chore.owned, chore.key), self._trials)
+        return await reminders.deliver(chore, functools.partial(self.invoke, chore.owned, chore.key), self.trials)
 
     def invoke(self, owned: OwnedSlot, key: bytes, invocation: Invocation) -> None:
         """Run an invocation of this worker's own in a key. Raises NotHappened."""

@@ -27,7 +27,7 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.errors import ConfigError, InvalidArgument, QuorateError
 
-__all__ = ["deliver", "due_time", "encode_name", "has_reminders"]
+__all__ = ["begin_trial", "deliver", "due_time", "encode_name", "has_reminders"]
 
 NAME_MAX: Final = 100
 """The longest name, in characters."""
@@ -90,7 +90,7 @@ async def deliver(chore: Chore, invoke: Callable[[Work], None], trials: Trials) 
             verdict = Later(entry.due)
             return
         async with contextlib.AsyncExitStack() as stack:
-            if entry.due < chore.owned.since and (stop := await _begin_trial(state.key, entry, trials, stack)):
+            if entry.due < chore.owned.since and (stop := await begin_trial(state.key, entry, trials, stack)):
                 verdict = stop
                 return
             work.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
@@ -107,7 +107,7 @@ async def deliver(chore: Chore, invoke: Callable[[Work], None], trials: Trials) 
     return verdict
 
 
-async def _begin_trial(
+async def begin_trial(
     key: KeyState, reminder: Entry, trials: Trials, stack: contextlib.AsyncExitStack
 ) -> Failed | None:
     """Mark a reminder that this worker has inherited; see ``trials.py``. Returns the verdict if it must not run now."""

@@ -14,6 +14,7 @@ from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
 from quorate.app.state.erasure import sweep_erased
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.receipts import SWEEP_RECEIPT, release
+from quorate.app.state.runs import STEP_RESULT, hold_result
 from quorate.app.state.store import Entry, Kind
 from quorate.app.state.tidying import ANY_MAP, tidy
 from quorate.client.keys import prefix_end
@@ -39,6 +40,8 @@ async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
     entry, now = await state.get(kind, name), state.slot.storage.clock.now()
     if entry is None or (entry.due or 0.0) > now:
         return None if entry is None else entry.due
+    if kind == "result" and name.startswith(STEP_RESULT) and (due := await hold_result(state, name)):
+        return due
     if kind == "sweep" and name.startswith(SWEEP_RECEIPT):
         return await release(state, name.removeprefix(SWEEP_RECEIPT))
     if kind == "sweep" and name == SWEEP_ERASED:
