@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from quorate.testing.simulation.seeds import Outcome, find_violation, run_many, run_seed
     from quorate.testing.simulation.state_machine import Registers, StateMachine
     from quorate.testing.stores import StateStoreSuite as StateStoreSuite
+    from quorate.testing.workflows import replay as replay
 
 __all__ = [
     "MUTEX",
@@ -72,7 +73,13 @@ _MODULES = (
     "simulation.seeds",
     "simulation.state_machine",
 )
-_NEED_MSGSPEC = {"AppRig": "apps", "ManualClock": "apps", "run_app": "apps", "StateStoreSuite": "stores"}
+_NEED_MSGSPEC = {
+    "AppRig": "apps",
+    "ManualClock": "apps",
+    "StateStoreSuite": "stores",
+    "replay": "workflows",
+    "run_app": "apps",
+}
 """These names are not in ``__all__``, so that ``import *`` works without msgspec."""
 
 

@@ -83,7 +83,7 @@ class Admin:
         self.timeout: Final[float] = cluster._core.timeout
         self._secret = secret
         self._peers: dict[bool, Peers] = {}
-        self._jobs: dict[Peers, JobControl] = {}
+        self._callers: dict[Peers, Caller] = {}
         self._failed_at: dict[str, float] = {}
         self._answers: weakref.WeakSet[QuorateError] = weakref.WeakSet()
         """The errors that workers have sent."""
@@ -117,11 +117,15 @@ class Admin:
 
     def jobs(self) -> JobControl:
         """Return the app's jobs."""
+        return JobControl(self.name, self.caller(), self.table)
+
+    def caller(self) -> Caller:
+        """Return a caller for Quorate's own components."""
         is_encrypted = any(worker.encrypted for worker in self.table.workers.values())
         peers = self._peers_for(is_encrypted)
-        if peers not in self._jobs:
-            self._jobs[peers] = JobControl(self.name, Caller(self.watcher, peers, Extensions()), self.table)
-        return self._jobs[peers]
+        if peers not in self._callers:
+            self._callers[peers] = Caller(self.watcher, peers, Extensions())
+        return self._callers[peers]
 
     async def ask_any(self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
         """Send a read to one worker after another, until one answers. Raises NoWorker, or a worker's error."""
