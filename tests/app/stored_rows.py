@@ -8,7 +8,7 @@ from app.admin.conftest import database, on_every_store, store
 from app.rig import Gate
 from quorate.app.state.cluster import ClusterRows, ClusterStore
 
-__all__ = ["DAY", "database", "hold", "kinds", "mentions", "on_every_store", "rows", "store"]
+__all__ = ["DAY", "count_messages", "database", "hold", "kinds", "mentions", "on_every_store", "rows", "store"]
 
 DAY = 86_400
 
@@ -45,3 +45,8 @@ def hold(monkeypatch, store, method, condition=lambda *arguments: True, *, is_do
 
     monkeypatch.setattr(store, method, intercept)
     return gate
+
+
+async def count_messages(rig):
+    """Return how many messages wait in the outboxes of a :class:`app.rig.Rig`."""
+    return sum(b"/message/" in row.key for row in await rig.space.range(prefix="timed/"))

@@ -194,7 +194,7 @@ async def test_erase_depends_on_the_kind_of_state():
         with pytest.raises(CallFailed, match="keeps its state itself"):
             await Own.at("a").cycle()
         with pytest.raises(CallFailed, match="share their state"):
-            await Daemon.at("test").cycle()
+            await Daemon.at(node="test").cycle()
 
 
 @on_every_store

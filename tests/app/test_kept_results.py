@@ -139,7 +139,7 @@ async def test_large_value_beside_small_results_does_not_shut_out_older_workers(
     await scanner.store(1)
     storage = rig.worker.host._storage
     require = AsyncMock()
-    object.__setattr__(storage, "require", require)  # the class is frozen
+    storage.formats.require = require
     await scanner.store_plainly(storage.store.value_max - results.OVERHEAD_BYTES - 10)
     require.assert_not_awaited()
 

@@ -2,14 +2,17 @@
 
 import asyncio
 import copy
+import time
 
 import pytest
 
 import quorate.app as q
 from app.customers import declare
 from app.event_loop import in_event_loop
+from app.rig import until
 from app.stored_rows import DAY, database, hold, kinds, on_every_store, rows, store
 from quorate import Moved
+from quorate.app.hosting import orphans
 from quorate.app.state.head import decode_head
 from quorate.testing import run_app
 
@@ -168,3 +171,33 @@ async def test_slow_calls_do_not_let_nested_results_pile_up(slow_calls):
         proceed.set()
         await asyncio.gather(*slow)
         assert len(decode_head(head).results) < 300
+
+
+@in_event_loop
+async def test_rows_of_a_daemon_end_after_its_worker_has_gone_for_good(monkeypatch):
+    monkeypatch.setattr(orphans, "IDLE_SECONDS", 0.02)
+    monkeypatch.setattr(orphans, "BUSY_SECONDS", 0.02)
+    app = q.App("daemons")
+
+    @app.daemon(per="worker")
+    class Agent(q.Component[None]):
+        @q.call(idempotent=True)
+        async def greet(self, worker: str = "") -> None:
+            if worker:
+                await self.send(Agent.at(worker=worker).greet)
+
+    async with run_app(app, workers=2) as rig:
+        first, second = rig.workers
+
+        async def places():
+            return [row.key for row in await first.client.range(prefix="places/")]
+
+        await until(places, [b"places/Agent/test", b"places/Agent/test-2"])
+        await Agent.at(worker="test").greet("test-2")
+        await rig.settle()
+        assert "received" in await kinds(first)
+        await rig.kill(second)
+        rig.clock._now += 1000
+        monkeypatch.setattr(time, "time", rig.clock.now)
+        await until(places, [b"places/Agent/test"])
+        assert "received" not in await kinds(first)

@@ -12,6 +12,7 @@ import pytest
 
 import quorate.app as q
 from app.rig import Counter, Gate, rigged, until
+from app.stored_rows import count_messages
 from quorate import CallFailed, ConnectionLost
 from quorate.app.hosting import agenda, outbox
 from quorate.app.state import view
@@ -69,7 +70,7 @@ async def test_messages_arrive_once_and_in_order_although_some_fail_at_first(rig
     await rig.start()
     for start in range(0, 100, 10):
         await mailbox.at("a").post("b", list(range(start, start + 10)))
-    await until(lambda: rig.count_rows("timed"), 0)
+    await until(lambda: count_messages(rig), 0)
     assert await inbox.at("b").received() == list(range(100))
 
 
@@ -88,9 +89,9 @@ async def test_duplicate_is_recognized_after_a_year_and_after_both_states_were_d
     await mailbox.at("a").post("b", [1])
     await until(inbox.at("b").received, [1])
     await inbox.at("b").delete()
-    assert await rig.count_rows("timed") >= 1
+    assert await count_messages(rig) >= 1
     await rig.restart_after(365 * 86400)
-    await until(lambda: rig.count_rows("timed"), 0)
+    await until(lambda: count_messages(rig), 0)
     await mailbox.at("a").delete()
     await rig.restart_after(365 * 86400)
     await mailbox.at("a").post("b", [2])
@@ -210,7 +211,7 @@ async def test_full_outbox_refuses_the_whole_call_of_its_sender(rig, monkeypatch
         await mailbox.at("a").post("b", [3, 4])
     assert await mailbox.at("a").get() == 2
     gate.open()
-    await until(lambda: rig.count_rows("timed"), 0)
+    await until(lambda: count_messages(rig), 0)
     await mailbox.at("a").post("b", [5, 6, 7])
     await until(inbox.at("b").received, [1, 2, 5, 6, 7])
 
@@ -238,13 +239,13 @@ async def test_messages_of_a_component_that_was_removed_and_added_again_arrive(r
     mailbox, inbox = declare(rig)
     await rig.start()
     await mailbox.at("a").post("b", [1, 2])
-    await until(lambda: rig.count_rows("timed"), 0)
+    await until(lambda: count_messages(rig), 0)
     await rig.stop()
     arguments = ["app", "remove", "rig", "Mailbox", "--yes", "--url", rig.url]
     await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "quorate", *arguments], check=True)
     await rig.start()
     await mailbox.at("a").post("b", [3])
-    await until(lambda: rig.count_rows("timed"), 0)
+    await until(lambda: count_messages(rig), 0)
     assert await inbox.at("b").received() == [1, 2, 3]
 
 

@@ -2,7 +2,7 @@
 
 Such a receipt names no sender, so its receiver cannot look at the outbox. This module reads some receipts first and all
 outboxes afterward: a pair that is in none was done with when its receipt was read. The owner of the receiver then
-deletes the receipt unless it has changed. A pair that still has messages gets its sender's name, and ends like any other.
+deletes the receipt unless it has changed. That of a pair with messages gets its sender's name, and ends later.
 """
 
 from __future__ import annotations

@@ -20,7 +20,16 @@ from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.hosting.requests import Write
 from quorate.app.model.slots import Declaration, Offer
-from quorate.app.placement.table import FORMAT, PLANS, SECRET, WORKERS, Worker, component_key, encode_declaration
+from quorate.app.placement.table import (
+    FORMAT,
+    PLACES,
+    PLANS,
+    SECRET,
+    WORKERS,
+    Worker,
+    component_key,
+    encode_declaration,
+)
 from quorate.app.state.binding import (
     CLUSTER,
     RECORD,
@@ -162,6 +171,7 @@ class Removal:
         if self._catalog is not None:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
             await self._catalog.declare(self._record.cluster, remaining)
+        await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 
     async def _declare(self, name: str, declaration: Declaration) -> None:

@@ -147,13 +147,13 @@ class Janitor:
         """Return when the key needs the next visit, unless it is written meanwhile."""
         storage, now = self._storage, self._clock.now()
         if owned.closing:
-            return now
+            return math.inf
         try:
             head = decode_head((await storage.read(storage.store.load(Address(*owned.slot_id, key))))[1])
             if may_be_untidy(head, now) or self._expires_at(owned, head) <= now:
                 with contextlib.closing(owned.open(key)) as state:
-                    if not await tidy(state):
-                        return now
+                    if not await tidy(state):  # it is in use
+                        return min(now + TIDY_SECONDS, self._expires_at(owned, head))
                     await self._expire(owned, state)
                     head = state.latest
         except Exception as error:  # one damaged key must not keep the others
@@ -161,7 +161,7 @@ class Janitor:
                 owned.definition.warn_once(
                     f"cannot remove what has expired in {owned.describe(key)}: {error}", about="janitor"
                 )
-            return now
+            return now + min(owned.definition.expire or math.inf, TIDY_SECONDS) / 4
         is_leftover = not (head.value or head.generations) and (head.incarnation or head.sent)
         due = max(head.expires, now) + TIDY_SECONDS if head.expires or is_leftover else math.inf
         return min(due, self._expires_at(owned, head))

@@ -37,6 +37,9 @@ MARKERS: Final = {format: f", for Quorate {release} and later" for format, relea
 SECRET: Final = "secret"
 """The row with which the processes of an app authenticate each other. It is not a part of the table."""
 
+PLACES: Final = "places/"
+"""Begins the rows ``places/<component>/<node or worker>`` of daemons; see ``orphans.py``. Nor are they in the table."""
+
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"

@@ -405,18 +405,19 @@ class KeyState:
                 continue
             erased = await self._erased_entries() if head.is_erasing else []
             entry = None if erased else await self.get("bundle", BUNDLE)
+            if entry is None and not head.has_bundle:
+                return
             # Another task may have done the same meanwhile. Calls change other fields, and must not hold this up.
             if not self.is_loaded or (self.latest is not head and not self._is_still_erasing(head)):
                 continue
             if not erased:
                 break
             await self.submit(Changes(*erased)).wait()
-        if entry is not None or head.has_bundle:
-            was_idle = not self.queue
-            batch = self._expand(msgspec.msgpack.decode(entry.value, type=list[Entry]) if entry and entry.value else [])
-            if was_idle:
-                self._send()
-            await batch.wait()
+        was_idle = not self.queue
+        batch = self._expand(msgspec.msgpack.decode(entry.value, type=list[Entry]) if entry and entry.value else [])
+        if was_idle:
+            self._send()
+        await batch.wait()
 
     def _is_still_erasing(self, head: Head) -> bool:
         return head.is_erasing and self.latest.is_erasing and self.latest.incarnation == head.incarnation

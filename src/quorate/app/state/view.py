@@ -17,6 +17,7 @@ import msgspec
 
 from quorate.app.model.annotations import name_of
 from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.model.component import Component
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
@@ -165,16 +166,18 @@ class StateView(State):
     async def erase(self) -> None:
         """See :class:`State`."""
         self.attempted_writes += 1
-        if self.definition.state != "store" and self._is_in_memory():
-            self._memory = ()
-        if self.definition.declaration.kind.startswith("daemon") and self.definition.state == "store":
-            raise ConfigError(f"all daemons of {self.definition.name} share their state: use delete() and clear()")
-        await self.prepare("state.erase()", format=3)
+        definition = self.definition
+        if definition.declaration.kind.startswith("daemon"):
+            raise ConfigError(f"all daemons of {definition.name} share their state: use delete() and clear()")
+        has_rows = not self._is_in_memory() or definition.cls.on_reminder is not Component.on_reminder
+        if has_rows:
+            await self.prepare("state.erase()", format=3)
         changes = self.edit()
-        changes.erase(self.key.latest)
-        self.eraser, self.reminding, self._read_as = (current.get(),), None, False
+        self.eraser, self.reminding, self._memory, self._read_as = (current.get(),), None, (), False
         self._on_stale()
-        await self.save(changes)
+        if has_rows:
+            changes.erase(self.key.latest)
+            await self.save(changes)
 
     async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
         if self.definition.state != "store" and self._is_in_memory():

@@ -68,8 +68,9 @@ def erase(component: str, key: bytes | None, yes: bool, store: str, as_json: boo
 def release_receipts(yes: bool, store: str, as_json: bool, **target: Any) -> None:
     """Let an upgraded APP delete the receipts of messages.
 
-    Quorate 0.2 kept a row forever for each pair of sender and receiver. The command deletes those rows, and lets workers
-    delete new ones. Afterward, workers of Quorate 0.2 cannot start. Run it while the app runs; it can be repeated.
+    Quorate 0.2 kept a row forever for each pair of sender and receiver. The command deletes those rows, and lets
+    workers delete new ones. Afterward, workers of Quorate 0.2 cannot start. Run it while the app runs; it can be
+    repeated.
     """
     from quorate.app.admin import receipts
 
