@@ -46,7 +46,7 @@ async def filled(count, **indexes):
         yield workers
 
 
-async def rows(workers, prefix="indexes/"):
+async def rows(workers, prefix="search/"):
     return await workers.target.range(prefix=f".quorate/app/orders/{prefix}")
 
 
@@ -78,11 +78,11 @@ async def test_rows_are_written_only_when_the_result_changes():
         revisions = []
         for record in (Record("a", 1), Record("a", 1, False), Record("a", 2)):
             await order.at("k").put_plainly(record)
-            [row] = await rig.running.client.range(prefix="indexes/")
+            [row] = await rig.running.client.range(prefix="search/")
             revisions.append(row.mod_revision)
         assert revisions[0] == revisions[1] < revisions[2]
         await order.at("k").erase()
-        assert await rig.running.client.range(prefix="indexes/") == []
+        assert await rig.running.client.range(prefix="search/") == []
 
 
 @asynchronous
@@ -194,7 +194,7 @@ async def test_build_shows_misfits_does_the_rest_and_completes_after_repairs(mon
         assert await eventually(order.by_customer.count) == 10
         assert "visited 10 keys, and cannot take Order 'k0' (ZeroDivisionError" in await refusal(order.inverse)
         assert "and 2 more" in await refusal(order.inverse)
-        assert len(await rows(workers, "indexes/Order/inverse/")) == 7
+        assert len(await rows(workers, "search/Order/inverse/")) == 7
         await order.at("k0").delete()
         await order.at("k4").put(Record("anna", 1))
         await eventually(lambda: refusal(order.inverse), lambda text: "'k8'" in text)
@@ -310,7 +310,7 @@ async def test_store_without_the_protocol_stores_values_and_lists_keys():
             assert await listed(app.keys(order)) == ["k"]
             with pytest.raises(Unsupported, match=r"q\.IndexStore"):
                 await order.by_customer.count()
-            assert await running.client.range(prefix="indexes/") == []
+            assert await running.client.range(prefix="search/") == []
 
 
 @asynchronous

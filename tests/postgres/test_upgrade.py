@@ -9,7 +9,7 @@ import pytest
 from postgres.ledger import deposit, make_app
 from postgres.setups import role_of
 from postgres.test_conformance import bare_store
-from quorate.errors import AccessDenied
+from quorate.errors import AccessDenied, QuorateError
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +53,11 @@ def test_workers_upgrade_once_beside_an_open_transaction_of_an_old_one(postgres,
             pass
 
     asyncio.run(main())
-    assert postgres.sql(f"TABLE {schema}.quorate_version", f"TABLE {schema}.quorate_upgrades").split() == ["1", "1", "2"]
+    assert postgres.sql(f"TABLE {schema}.quorate_version", f"TABLE {schema}.quorate_upgrades").split() == [
+        "1",
+        "1",
+        "2",
+    ]
     assert routines(postgres, schema) == routines(postgres, role_of(fresh))
     assert deposit(url, store) == 1
 
@@ -76,3 +80,31 @@ def test_role_that_may_not_upgrade_gets_the_statement(postgres, url):
         postgres.sql(f"SELECT DISTINCT proowner::regrole FROM pg_proc WHERE pronamespace = '{schema}'::regnamespace")
         == schema
     )
+
+
+def test_interrupted_upgrade_leaves_nothing_and_is_repeated(postgres, url):
+    import asyncpg
+
+    store = postgres.limited_url()
+    schema = role_of(store)
+    create_old_tables(postgres, store, schema)
+    before = routines(postgres, schema)
+
+    async def main():
+        other = await asyncpg.connect(postgres.url)
+        try:
+            # The upgrade waits for this name when it has done all of upgrade 1, and a part of upgrade 2.
+            await other.execute(f"BEGIN; CREATE TABLE {schema}.quorate_seals ()")
+            starting = asyncio.ensure_future(make_app()[0].run(url, store=store).__aenter__())
+            waiting = "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+            while not await other.fetch(waiting):
+                assert not starting.done(), starting.exception()
+            with pytest.raises(QuorateError):
+                await starting
+        finally:
+            await other.close()
+
+    asyncio.run(main())
+    assert routines(postgres, schema) == before
+    assert deposit(url, store) == 1
+    assert postgres.sql(f"TABLE {schema}.quorate_upgrades").split() == ["1", "2"]

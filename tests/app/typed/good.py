@@ -64,6 +64,25 @@ class Metrics(q.Component[None]):
 async def reprice(item: Item) -> None: ...
 
 
+@app.sharded()
+class Shelf(q.Component[int]):
+    by_sku = q.Index(Item, lambda item: (item.sku, len(item.sku)), version=2)
+
+    @q.read
+    def neighbors(self) -> list[int]:
+        return [key for key, _ in self.by_sku.find("x")]
+
+
+async def search() -> None:
+    matches = Shelf.by_sku.find("x", since=1, reverse=True, limit=20)
+    async for key, item in matches:
+        print(key + 1, item.sku.upper(), matches.cursor.upper(), await Shelf.by_sku.count("x") + 1)
+    async for name in app.keys(Cart, prefix="a"):
+        print(name.upper())
+    with app.connect_sync() as running:
+        print([key + len(item.sku) for key, item in running.iterate(Shelf.by_sku.find())])
+
+
 async def main() -> None:
     async with app.run("quorate://h1:7400", provide=[Pool()]):
         total: int = await Cart.at("anna", timeout=1.0).add(Item("x"))

@@ -45,7 +45,7 @@ async def app_names(client: Client) -> list[str]:
     names: list[str] = []
     start = APPS
     while rows := await client.range(start, f"{APPS}~", limit=1):
-        names.append(rows[0].key.decode().removeprefix(APPS).partition("/")[0])
+        names.append(rows[0].key.decode(errors="replace").removeprefix(APPS).partition("/")[0])
         start = f"{APPS}{names[-1]}0"  # skips all keys that begin with NAME/
     return names
 

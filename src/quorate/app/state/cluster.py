@@ -6,7 +6,7 @@
     reminders/<component>/<slot>/<name>/<key>       the due time, as a JSON number
     timed/<component>/<slot>/<kind>/<key>/<name>    the due time in 8 bytes, then the value
     entries/<component>/<kind>/<key>/<name>         the value
-    indexes/<component>/<name><key>                 the length of the name, in decimal digits
+    search/<component>/<name><key>                  the length of the name, in decimal digits
     seals/<component>/<index>                       the seal of an index
 
 All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
@@ -328,7 +328,7 @@ class ClusterRows:
 
     async def dump(self) -> AsyncIterator[list[Row]]:
         """See :class:`BulkStore`."""
-        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/", b"indexes/"):
+        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/", b"search/"):
             start, limit = prefix, 16
             while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
                 yield [_decode_row(row, self._daemons) for row in rows]
@@ -370,7 +370,7 @@ def _head_row(address: Address) -> bytes:
 
 
 def _index_folder(component: str) -> bytes:
-    return b"indexes/%b/" % component.encode()
+    return b"search/%b/" % component.encode()
 
 
 def _seal_row(component: str, index: str) -> bytes:
@@ -392,7 +392,7 @@ def _slot_prefix(folder: str, slot_id: SlotId) -> str:
 
 def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
     if kind == "index":
-        return b"indexes/%b/%b%b" % (address.component.encode(), name, address.key)
+        return b"search/%b/%b%b" % (address.component.encode(), name, address.key)
     if kind == "reminder":
         prefix = _slot_prefix("reminders", (address.component, address.slot))
         return f"{prefix}{quote(name, safe='')}/".encode() + address.key
@@ -429,7 +429,7 @@ def _decode_row(row: KeyValue, daemons: Container[str]) -> Row:
         component = name.decode()
         if folder == b"state":
             return Row(component, rest, "head", None, b"", row.value)
-        if folder == b"indexes":
+        if folder == b"search":
             name, key = _split_position(rest, row.value)
             return Row(component, key, "index", None, name, b"")
         if folder == b"entries":
