@@ -24,7 +24,7 @@ from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.slot import Slot
 
-__all__ = ["Call", "Connection", "Status"]
+__all__ = ["Call", "Http2Connection", "Status"]
 
 CONNECT_SECONDS: Final = 5.0
 WINDOW_BYTES: Final = 1 << 30
@@ -67,7 +67,7 @@ class Call:
     ``on_message`` is called with each message, and ``on_end`` once, with an error or None.
     """
 
-    def __init__(self, connection: Connection, path: bytes, on_message: OnMessage, on_end: OnEnd) -> None:
+    def __init__(self, connection: Http2Connection, path: bytes, on_message: OnMessage, on_end: OnEnd) -> None:
         self.path: Final = path
         self.number = 0  # the number of its stream, or 0 before it was sent
         self.window = 0  # the bytes that the server accepts in this stream
@@ -110,7 +110,7 @@ Task: TypeAlias = "tuple[Call, bytes, bool] | Callable[[], Any]"
 
 
 @final
-class Connection:
+class Http2Connection:
     """A connection and its thread. Any thread may call the methods, and only `close` blocks.
 
     ``on_failure`` is called once with the reason if the connection ends without `close`.
@@ -318,7 +318,7 @@ class Connection:
                 self._late.append((call, data, last))
                 return
             if self._next >= 2 * STREAMS:
-                raise ConnectionResetError("it has had as many requests as HTTP/2 allows")
+                raise ConnectionResetError("it has used all stream ids of HTTP/2")
             call.number, call.window = self._next, self._first_window
             self._next += 2
             self._calls[call.number] = call
@@ -387,7 +387,7 @@ class Connection:
                 if self._is_last:
                     self._end(number, Status(UNAVAILABLE, "the server ended a call without a status"))
             elif len(self._block) > HEADER_BYTES:
-                raise ConnectionResetError("the server sends headers without an end")
+                raise ConnectionResetError("the server's headers do not end")
         elif kind == http2.PING:
             if not flags & http2.ACK:
                 self._pongs += frame(http2.PING, http2.ACK, 0, payload)
