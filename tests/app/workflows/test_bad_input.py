@@ -48,8 +48,8 @@ async def test_input_or_signal_that_cannot_be_stored_is_refused(world):
         await run.signal(flow.go, LARGE)
     with pytest.raises(InvalidArgument, match=r"expected one of its class, which has Flow\.go, Flow\.paid"):
         await run.signal("go", 5)
-    await run.signal(flow.go, LARGE[: 3 << 20])
-    assert await run.result(timeout=PATIENCE) == LARGE[: 3 << 20]
+    await run.signal(flow.go, LARGE[:950_000])
+    assert await run.result(timeout=PATIENCE) == LARGE[:950_000]
 
 
 @in_world

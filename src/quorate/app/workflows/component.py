@@ -214,6 +214,7 @@ class Runs(Component[str]):
     async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         stored = self._stored
+        self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
         if stored.exists and stored.record.ended is None and stored.record.incarnation == incarnation:
             await stored.journal.put(CHILD + step, outcome)
             await self._wake()

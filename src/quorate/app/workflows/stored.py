@@ -37,8 +37,8 @@ class StoredRun:
         self.state: Final = state
         self.journal: Final = state.map("journal", Entry)
         self.exists = False
-        self.value_max: Final = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX) // 2 - OVERHEAD_BYTES
-        """The size of the largest input, result or signal. A commit may hold two of them."""
+        self.value_max: Final = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX) - OVERHEAD_BYTES
+        """The size of the largest input, result or signal."""
         self._program = program
         self._clock = clock
         self._outcome: Entry | None = None
@@ -99,11 +99,13 @@ class StoredRun:
         return entry
 
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
-        """Store the outcome, and send it to a parent. If there are more, the timer is due at once."""
+        """Store the outcome, and send it to a parent. If one is left, the timer is due at once."""
         now = self._clock.now()
         self._outcome = Entry("end", END, now, ended=now, value=value, error=error)
         await self.journal.put(END, self._outcome)
-        parents = self.record.parents - (await self._notify(1) if self.record.parents else 0)
+        parents = self.record.parents
+        if parents and len(value) + len(error.declared if error else b"") < self.value_max // 2:
+            parents -= await self._notify(1)
         is_canceled = error is not None and error.kind == "Canceled" and fields.get("cancel", self.record.cancel)
         await self.save(
             status="completed" if error is None else "canceled" if is_canceled else "failed", ended=now, waits=(),
@@ -163,7 +165,7 @@ class StoredRun:
         first, end = signals.get(name, (0, 0))
         if end - first >= UNREAD_MAX:  # for each name, so that no flood keeps out the signal that the run waits for
             raise Overloaded(
-                f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has waited for some"
+                f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some"
             )
         await self.state.map("signals", Entry).put(
             f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value)
