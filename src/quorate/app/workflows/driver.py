@@ -91,6 +91,7 @@ class Driver:
         self._position = self._loaded_at = 0
         self._restarted: Entry | None = None
         self._wakeup: asyncio.Future[None] | None = None
+        self._queued: Work | None = None
         self._failure: QuorateError | None = None
         self._is_active = False
         """Whether the store says that the run has work to do. No attempt may begin otherwise."""
@@ -129,6 +130,8 @@ class Driver:
     def _close(self) -> None:
         """The key is being deactivated. Running attempts may finish, unless their outcomes could not be stored."""
         self._is_closing = True
+        if self._queued is not None:  # its turn never comes
+            self._queued.fail(Moved("the key is being deactivated"))
         if self._stored.state.refusal is not None:
             self.stop()
         self._wake()
@@ -366,6 +369,7 @@ class Driver:
         """Run a function as a transaction of the key, and wait for its commit."""
 
         async def run(work: Work, component: Component[Any], state: StateView) -> None:
+            self._queued = None
             if self._is_stopped:
                 return
             self._program.extensions.resume(self._stored.record.headers)
@@ -381,7 +385,7 @@ class Driver:
 
         if self._activation.ending is not None:
             raise Moved("the key is being deactivated")
-        work = Work("hook", "run", TURN_SECONDS, run)
+        work = self._queued = Work("hook", "run", TURN_SECONDS, run)
         work.is_transaction = True
         self._activation.receive_own(work)
         if (error := await work.outcome) is not None:

@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Coroutine
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
 
 from quorate.app.calling.reference import Reference
 from quorate.app.model.clock import Duration, to_seconds
@@ -83,8 +83,23 @@ def _outcome_method(workflow: str) -> Method:
     return Method(workflow, "outcome", read(outcome), Codec())
 
 
+if TYPE_CHECKING:  # a reference has every attribute, so type checkers would accept `handle.some_step()`
+
+    class _Reference:
+        definition: Any
+        caller: Any
+        key: bytes
+        slot: int | str
+        timeout: float
+
+        def __init__(self, *fields: object) -> None: ...
+
+else:
+    _Reference = Reference
+
+
 @final
-class WorkflowHandle(Reference, Generic[In, Out]):
+class WorkflowHandle(_Reference, Generic[In, Out]):
     """One run of a workflow, which need not exist yet. Inside another run, each method is a step."""
 
     __slots__ = ()
@@ -96,14 +111,14 @@ class WorkflowHandle(Reference, Generic[In, Out]):
 
     @property
     def _program(self) -> Program:
-        program: Program = self.definition.cls.__quorate_program__  # type: ignore[attr-defined]
+        program: Program = self.definition.cls.__quorate_program__
         return program
 
     def _call(self, name: str, *arguments: Any, idempotency_key: str | None = None) -> Any:
         reference = self if idempotency_key is None else self._with(self.timeout, idempotency_key)
         return self.caller.call(reference, self.definition.methods[name], arguments, {})
 
-    def _with(self, timeout: float, idempotency_key: str | None) -> Reference:
+    def _with(self, timeout: float, idempotency_key: str | None) -> object:
         return WorkflowHandle(self.definition, self.caller, self.key, self.slot, timeout, idempotency_key)
 
     def start(self, input: In) -> Coroutine[Any, Any, None]:
@@ -145,7 +160,7 @@ class WorkflowHandle(Reference, Generic[In, Out]):
         seconds = None if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
         context = current.get()
         if isinstance(context, RunContext):
-            return context.replay.result(self, seconds, self._decode_result)  # type: ignore[no-any-return]
+            return context.replay.result(self, seconds, self._decode_result)  # type: ignore[arg-type, no-any-return]
         return self._wait_for_result(math.inf if seconds is None else seconds)
 
     def _decode_result(self, data: bytes) -> Any:
