@@ -42,6 +42,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
 def find_work(running: Running) -> str:
     """Return what keeps a worker busy besides the invocations of its keys, or an empty text."""
     host, scheduler = running.host, running.scheduler
+    if not running._is_entered:
+        return "the start of a worker"
     if running.caller._peers._opening:
         return "a new connection"
     if host is None:
@@ -64,7 +66,7 @@ def find_work(running: Running) -> str:
 async def flush_connections(callers: Sequence[Running]) -> None:
     """Wait until the workers have received all that was sent to them. A ping does not overtake earlier casts."""
     deadline, answers = asyncio.get_running_loop().time() + PING_SECONDS, []
-    for caller in callers:
+    for caller in (caller for caller in callers if caller._is_entered):
         for peer in caller.caller._peers._peers.values():
             with contextlib.suppress(QuorateError):  # the connection has ended, or its worker is busy reading
                 answers.append(peer.ask(Call(0, PING, b"", 0, 0, 0.0, b""), deadline))

@@ -10,7 +10,7 @@ import quorate.app as q
 HOUR = 3600.0
 RETENTION = 24 * HOUR
 MAIN = "main"
-LEAVES = ("step", "step", "flaky", "call", "call", "nested", "refused", "sleep")
+LEAVES = ("step", "step", "flaky", "call", "call", "nested", "flaky nested", "refused", "sleep")
 
 
 class Node(NamedTuple):
@@ -122,10 +122,13 @@ def declare(story):
             await story.act(f"call {token}", self)
             if kind == "refused":
                 raise Refusal
-            if kind == "nested":
+            if kind.endswith("nested"):
                 await Ledger.at("inner").append(f"inner {token}")
                 await story.pass_point(f"after inner {token}", story.worker_of(self))
             referee.acts(token)
+            referee.executions[token] += 1
+            if kind == "flaky nested" and referee.executions[token] == 1:
+                raise ConnectionError(token)
             return await self.append(token)
 
         @q.call(idempotent=True)

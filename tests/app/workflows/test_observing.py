@@ -81,6 +81,18 @@ async def test_operator_ends_a_run_whose_step_is_running(world):
 
 
 @in_world
+async def test_failing_step_is_listed_among_the_problems_until_it_succeeds(world):
+    world.failures["a"] = 1
+    await world.run(lambda self, input: self.do("a"))
+    problems = world.rig.running.host.facilities.problems._problems
+    assert [(one.subject, one.action, one.error) for one in problems["Flow"].values()] == [
+        ("Flow 'run'", "do", "ConnectionError: a is away")
+    ]
+    await world.rig.clock.advance(10)
+    assert not problems
+
+
+@in_world
 async def test_reminder_of_a_stuck_run_is_not_overdue(world):
     await world.run(lambda self, input: None)
     await world.rig.clock.advance(DAY)
@@ -122,3 +134,4 @@ async def test_run_is_one_trace_and_a_replay_repeats_no_span():
             ("message", "follow", "anna"), ("step", "in_thread", "anna"),
         ]  # fmt: skip
         await run.result(timeout=PATIENCE)
+        assert seen[-1] == ("stream", "result", None)

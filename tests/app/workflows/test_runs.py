@@ -6,15 +6,16 @@ import sys
 import weakref
 from datetime import timedelta
 
+import msgspec
 import pytest
 
 import quorate.app as q
 from app.event_loop import in_event_loop
-from app.rig import PATIENCE, TappedStore, until
+from app.rig import PATIENCE, Gate, TappedStore, until
 from app.workflows.scripted import DAY, Declined, Payment, World, in_world, running
-from quorate import InvalidArgument, RequestTimeout
+from quorate import InvalidArgument, RequestTimeout, Unsupported
 from quorate.app.state.runs import HOLD_SECONDS
-from quorate.app.workflows import driver
+from quorate.app.workflows import driver, engine
 
 needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 
@@ -658,3 +659,70 @@ async def test_app_without_workflows_has_no_engine():
     async with run_app(app) as rig:
         assert rig.running.engine is None
         assert not app.extensions.hidden
+
+
+@in_world
+async def test_nested_result_outlasts_a_retry_pause_of_its_call(world, monkeypatch):
+    monkeypatch.setattr("quorate.app.workflows.attempts.RETRY", q.Retry(pause=5 * DAY))
+    world.failures["a"] = 1
+    run = await world.run(lambda self, input: world.Stock.at("x").pass_on("y", "a"))
+    await world.rig.clock.advance(5 * DAY)
+    assert (await run.result(), await world.Stock.at("y").total()) == (1, 1)
+
+
+@in_world
+async def test_time_that_has_passed_ends_a_wait_at_once(world):
+    async def script(self, input):
+        await self.sleep(timedelta(hours=-1))
+        await self.go.wait(timeout=-1)
+
+    with pytest.raises(q.WaitTimeout):
+        await (await world.run(script)).result()
+
+
+@in_world
+async def test_timer_fires_while_a_step_is_running(world):
+    async def script(self, input):
+        step = asyncio.create_task(self.do("gate"))
+        await self.sleep(5)
+        await self.do("reminded")
+        return await step
+
+    run = await world.start(script)
+    await until(lambda: any(alarm.due == world.rig.clock.now() + 5 for alarm in world.rig.clock._alarms))
+    advancing = asyncio.ensure_future(world.rig.clock.advance(5))
+    world.rig.running.engine.busy.clear()  # or the clock would wait for the step
+    await until(lambda: world.log, ["gate", "reminded"])
+    world.gates["gate"].open()
+    await advancing
+    assert await run.result(timeout=PATIENCE) == "GATE"
+
+
+@in_world(workers=2)
+async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world):
+    runs = [await world.start(lambda self, input: self.do("gate"), f"run {number}") for number in range(120)]
+    await world.gates["gate"].reached(120)
+    dying, heir = world.rig.workers
+    scan, gate = heir.store.scan, Gate()
+
+    async def held_scan(*arguments):
+        await gate.wait()
+        return await scan(*arguments)
+
+    heir.store.scan = held_scan
+    await world.rig.kill(dying)
+    await until(lambda: bool(heir.engine.loading._waiters))
+    assert gate.arrivals == engine.LOADING_MAX
+    gate.open()
+    world.gates["gate"].open()
+    assert {await run.result(timeout=PATIENCE) for run in runs} == {"GATE"}
+
+
+@in_world
+async def test_run_does_not_start_beside_a_worker_of_an_earlier_release(world):
+    table = world.rig.running.watcher.table
+    table.workers["old"] = msgspec.structs.replace(table.workers["test"], name="old", format=2, offers={})
+    table.placement_changes += 1
+    with pytest.raises(Unsupported, match=r"a workflow needs Quorate 0\.3 in all workers"):
+        await world.start(wait_for_payment)
+    del table.workers["old"]

@@ -26,10 +26,11 @@ HOLD_AGAIN_SECONDS: Final = 6 * 3600.0
 
 
 class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The first fields of a run's record. A run that waits or has ended has no open call."""
+    """The first fields of a run's record. While it waits, it has an open call only in the pause before a retry."""
 
     incarnation: str
     is_waiting: bool = False
+    has_paused_call: bool = False
     ended: float | None = None
 
 
@@ -48,7 +49,9 @@ async def hold_result(state: KeyState, name: bytes) -> float | None:
         run = msgspec.msgpack.decode(value[0], type=RunHead) if value else None
     except msgspec.DecodeError:  # a component has taken the name of a workflow that was removed
         run = None
-    if run is None or run.is_waiting or run.ended is not None or not step_id.startswith(run.incarnation):
+    if run is None or run.ended is not None or not step_id.startswith(run.incarnation):
+        return None
+    if run.is_waiting and not run.has_paused_call:
         return None
     incarnation, entry = state.latest.incarnation, await state.get("result", name)
     await state.load()

@@ -235,7 +235,10 @@ class Attempt:
             self._fail(failure, step.policy.retry)
 
     def _time_out(self) -> None:
-        self._is_late = True
+        site, self._is_late = self._site, True
+        reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
+        definition, shown = site.replay.program.cls.__quorate__, f"{site.address.component} {site.replay.id!r}"
+        site.engine.facilities.problems.count("interrupted", definition, shown, self.step.name, reason)
         self.interrupt()
 
     def _encode_result(self, result: Any) -> None:

@@ -41,7 +41,7 @@ FINISH_SECONDS: Final = 2.0
 """How long a move waits for running steps. The next owner repeats the others."""
 PAGE_ENTRIES: Final = 500
 PAGE_BYTES: Final = 1 << 20
-_INTERNAL: Final = ("on_reminder", "outcome", "child_ended")
+_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "terminate")
 """Middleware and observers do not see these."""
 
 
@@ -180,7 +180,7 @@ class Runs(Component[str]):
         return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
 
     @stream
-    async def outcome(self, seconds: float) -> AsyncIterator[Entry]:
+    async def result(self, seconds: float) -> AsyncIterator[Entry]:
         """Yield the last entry, or after some seconds an open one whose name says what the run does."""
         if self._record().ended is None:
             waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines

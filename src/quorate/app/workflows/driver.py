@@ -92,7 +92,7 @@ class Driver:
         self._restarted: Entry | None = None
         self._wakeup: asyncio.Future[None] | None = None
         self._queued: Work | None = None
-        self._failure: QuorateError | None = None
+        self._failure: BaseException | None = None
         self._is_active = False
         """Whether the store says that the run has work to do. No attempt may begin otherwise."""
         self._is_poked = self._has_timer_fired = self._is_closing = self._is_stopped = self._is_at_rest = False
@@ -217,7 +217,8 @@ class Driver:
                 await self._advance()
         except QuorateError as error:
             self._failure, self._is_at_rest = error, False
-        except BaseException:
+        except BaseException as error:
+            self._failure = error
             self._leave()
             raise
         try:
@@ -340,9 +341,12 @@ class Driver:
 
     async def _attempt(self, attempt: Attempt) -> None:
         key, entry = attempt.step.key, attempt.entry
+        self._program.extensions.resume(attempt.step.headers)
         try:
             if await attempt.run():
                 self._finished.append(attempt)
+                if entry.failures:
+                    self._report(entry)
             elif entry.epoch and not self._is_at_rest:  # the worker has survived the trial
                 await self._stored.journal.put(key, msgspec.structs.replace(entry, epoch=0, is_alone=False))
         except QuorateError as error:
@@ -351,6 +355,16 @@ class Driver:
         finally:
             del self._attempts[key]
             self._wake()
+
+    def _report(self, entry: Entry) -> None:
+        """List a step under "what fails" until it has an outcome."""
+        problems, subject = self._engine.facilities.problems, (self._activation.owned, self._activation.key, entry.name)
+        if entry.ended is None:
+            problems.add(
+                *subject, entry.failures[-1].text, failures=entry.attempts + entry.prevented, retry_at=entry.until
+            )
+        else:
+            problems.remove(*subject)
 
     def _number(self, key: str, entry: Entry) -> tuple[str, Entry]:
         if entry.ended is not None:
@@ -462,8 +476,9 @@ class Driver:
             shown = itertools.chain(self._paused.values(), map(_entry_of, waits))
             fields["waits"] = tuple(map(_summary_of, itertools.islice(shown, WAITS_SHOWN)))
             fields["passed"] = self._position
+            fields["has_paused_call"] = any(entry.kind == "call" for entry in self._paused.values())
         if timer is not None and timer <= now and not is_waiting:
-            timer = min((time for time in times if time > now), default=None)
+            timer, self._is_poked = min((time for time in times if time > now), default=None), True
         is_earlier = (timer or math.inf) < (record.timer or math.inf)
         if self._has_timer_fired or is_earlier or (is_waiting and timer != record.timer):
             fields["timer"], self._has_timer_fired = timer, False

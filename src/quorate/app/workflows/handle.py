@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Coroutine
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
 
 from quorate.app.calling.reference import Reference
@@ -21,7 +22,7 @@ from quorate.app.workflows.program import Program, StepContext, stack_of
 from quorate.app.workflows.replay import Replay, RunContext
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
 
-__all__ = ["Signal", "WorkflowHandle", "current_replay"]
+__all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait"]
 
 T = TypeVar("T")
 In = TypeVar("In")
@@ -47,6 +48,12 @@ def current_replay(action: str) -> Replay:
     )
 
 
+def seconds_to_wait(duration: Duration, name: str) -> float:
+    """Return the seconds of a wait. A negative duration, as in ``due - q.now()``, ends it at once."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    return 0.0 if isinstance(seconds, (int, float)) and seconds < 0 else to_seconds(seconds, name, may_be_infinite=True)
+
+
 @final
 @dataclass(init=False, eq=False)
 class Signal(Generic[T]):
@@ -69,18 +76,18 @@ class Signal(Generic[T]):
 
     def wait(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, T]:
         """Return the oldest unread signal, or wait for one. Raises WaitTimeout if none arrives in time."""
-        seconds = None if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
+        seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         return current_replay(f"{self.name}.wait()").signal(self.name, self.type, seconds)
 
 
 @functools.cache
 def _outcome_method(workflow: str) -> Method:
-    """Return the stream ``outcome`` as a read. Its only value is the answer, and it is repeated as a read is."""
+    """Return the stream ``result`` as a read. Its only value is the answer, and it is repeated as a read is."""
 
     async def outcome(seconds: float) -> Entry:
         raise NotImplementedError
 
-    return Method(workflow, "outcome", read(outcome), Codec())
+    return Method(workflow, "result", read(outcome), Codec())
 
 
 if TYPE_CHECKING:  # a reference has every attribute, so type checkers would accept `handle.some_step()`
@@ -157,7 +164,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         Raises RequestTimeout if the run goes on after ``timeout``, and InvalidArgument if it does not exist.
         """
-        seconds = None if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
+        seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()
         if isinstance(context, RunContext):
             return context.replay.result(self, seconds, self._decode_result)  # type: ignore[arg-type, no-any-return]

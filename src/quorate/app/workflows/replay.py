@@ -172,6 +172,7 @@ class Replay:
         self._compensations: list[Step] = []
         self._children: dict[str, str] = {}
         self._restart: bytes | None = None
+        self._unloaded_tasks: list[asyncio.Task[Any]] = []
         self._settled: asyncio.Future[None] | None = None
         self._context = context = RunContext("run")
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
@@ -275,10 +276,11 @@ class Replay:
     def unload(self) -> Fault | None:
         """End the tasks without any effect. Returns a fault if they cannot be ended."""
         self.is_unloaded = self.loop.is_quiet = True
+        self._unloaded_tasks = list(self.loop.tasks)
         for _ in range(UNLOAD_ROUNDS):
             if not self.loop.tasks:
                 vars(self.instance).pop("_replay", None)  # no cycle is left for the garbage collector
-                self._context.barrier, self.loop.refuse = None, str
+                self._context.barrier, self.loop.refuse, self._unloaded_tasks = None, str, []
                 return None
             for task in list(self.loop.tasks):
                 task.cancel()
@@ -362,8 +364,8 @@ class Replay:
 
     async def _refuse_call(self) -> None:
         self.refuse(
-            "run() uses a stream, a broadcast, or a reference that was made outside of it: move that into a @q.step, "
-            "or call at() inside run()"
+            "run() uses a stream, a broadcast, a search, or a reference that was made outside of it: move that into a "
+            "@q.step, or call at() inside run()"
         )
         await self.loop.create_future()
 
@@ -467,7 +469,7 @@ class Replay:
         elif not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
         if self.fault is not None or self.is_unloaded:
-            if self.is_unloaded and self.fault is None and not _is_handling_error():
+            if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not _is_handling_error():
                 self._warn_of_swallowing(step.line)
             return await step.future
         number = self._counts[step.target] = self._counts.get(step.target, 0) + 1

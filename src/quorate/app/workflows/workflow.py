@@ -11,7 +11,7 @@ from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
-from quorate.app.workflows.handle import WorkflowHandle, current_replay
+from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
 from quorate.app.workflows.program import POLICY, Policy, StepContext
 from quorate.app.workflows.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
@@ -61,7 +61,7 @@ class Workflow(Generic[In, Out]):
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
         """Wait until ``duration`` after ``q.now()``. The run uses no memory meanwhile."""
-        return current_replay("self.sleep()").sleep(to_seconds(duration, "duration", may_be_infinite=True))
+        return current_replay("self.sleep()").sleep(seconds_to_wait(duration, "duration"))
 
     def on_failure(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
         """Add a step or an idempotent call that runs if the run fails. The last one added runs first.
