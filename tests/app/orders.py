@@ -27,7 +27,7 @@ def open_cents(order):
     return order.cents if order.is_open else None
 
 
-def program(slots=4, pipeline=False, **indexes):
+def program(slots=4, pipeline=False, expire=None, **indexes):
     """Return an app and its component. An index is a function, or a function with its version."""
     app = q.App("orders")
 
@@ -63,7 +63,7 @@ def program(slots=4, pipeline=False, **indexes):
 
     pairs = {name: index if isinstance(index, tuple) else (index, 1) for name, index in indexes.items()}
     members = {name: q.Index(Record, function, version=version) for name, (function, version) in pairs.items()}
-    return app, app.sharded(slots=slots, pipeline=pipeline)(type("Order", (Base,), members))
+    return app, app.sharded(slots=slots, pipeline=pipeline, expire=expire)(type("Order", (Base,), members))
 
 
 async def listed(values):

@@ -368,3 +368,21 @@ def test_sync_code_finds_upgraded_values_with_typed_keys(url):
         assert list(running.iterate(outside.keys(number))) == [("a", 1), ("b", 2)]
         assert running.call(number.at(("c", 3)).neighbors()) == [3, -7, 1, 2]
         assert asyncio.run(number.by_size.count(7)) == 1
+
+
+@asynchronous
+async def test_expiry_removes_rows():
+    app, order = program(expire=86400, by_customer=by_customer)
+    async with run_app(app) as rig:
+        await order.at("k").put(Record("anna", 1))
+        await rig.clock.advance(3 * 86400)
+        assert await order.by_customer.count() == 0
+
+
+@asynchronous
+async def test_large_values_come_in_short_pages():
+    app, order = program(open_cents=open_cents)
+    async with run_app(app, workers=1):
+        for number in range(12):
+            await order.at(f"k{number}", timeout=60).put(Record("x" * 400_000, number))
+        assert await keys_of(order.open_cents.find(reverse=True)) == [f"k{number}" for number in range(11, -1, -1)]

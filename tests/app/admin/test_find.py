@@ -122,6 +122,18 @@ def test_import_and_migrate_never_leave_an_index_incomplete(url, store, shell, t
         assert [key for key in map(str, rows_of(url)) if "Order" in key] == []
 
 
+def test_imported_rows_of_an_index_that_nobody_declares_are_removed(url, shell, tmp_path):
+    with serve(url, "cluster", 4, **INDEXES):
+        wait_for_builds(shell, "complete", "complete", "complete")
+    shell.run("export orders", str(tmp_path / "file"))
+    shell.run("remove orders --yes")
+    shell.run("import orders", str(tmp_path / "file"))
+    with quorate.connect(url) as client:
+        assert client.count(prefix=".quorate/app/orders/search/") == 12
+        with serve(url, "cluster"):
+            until(lambda: not client.count(prefix=".quorate/app/orders/search/"))
+
+
 @on_every_store
 def test_console_searches_and_shows_builds(url, store, shell):
     from console.test_pages import target, visit, words

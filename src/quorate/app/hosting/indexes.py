@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -18,12 +18,12 @@ from quorate.app.hosting.host import Host
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
-from quorate.app.placement.builds import Builds, read_all, read_builds, write_builds
+from quorate.app.placement.builds import Build, Builds, read_all, read_builds, write_builds
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.state.binding import Binding
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.key import KeyState
-from quorate.app.state.store import IndexStore
+from quorate.app.state.store import IndexRange, IndexStore
 from quorate.errors import InvalidArgument, LimitExceeded, Moved, Unsupported
 
 __all__ = ["Indexes"]
@@ -90,7 +90,10 @@ class Indexes:
             if await read_all(client):
                 raise Unsupported(f"the app has indexes, which {type(store).__name__} lacks: implement q.IndexStore")
             return
-        for component, (builds, revision) in (await read_all(client)).items():
+        records = await read_all(client)
+        if self._binding.record.generation and await self._record_leftovers(store, records):
+            records = await read_all(client)
+        for component, (builds, revision) in records.items():
             if component in self._definitions:
                 await self._adopt(store, self._definitions[component], builds, revision)
             elif component not in table.declarations:  # it was removed, together with its rows
@@ -103,6 +106,21 @@ class Indexes:
             builder = Builder(definition, client, self._host, self._asker, self._guard, store, generation)
             self._builders[component] = builder
             self._tasks.append(self._host.facilities.tasks.start(builder.run()))
+
+    async def _record_leftovers(self, store: IndexStore, recorded: Container[str]) -> bool:
+        """Give a record to each component whose rows came with an import or an adoption. Returns whether one had any.
+
+        The scan that removes one index removes all that no worker declares, so the record names only the first.
+        """
+        has_any = False
+        for component, definition in self._definitions.items():
+            if component not in recorded and definition.declaration.kind == "sharded":
+                matches, _ = await store.search(IndexRange(component, "", b"", b"\xff"), 1, False)
+                if matches:
+                    indexes = {matches[0].name.partition(b"/")[0].decode(): Build(0, "waiting")}
+                    builds, has_any = Builds(self._binding.record.generation, indexes), True
+                    await write_builds(self._binding.client, component, builds, 0)
+        return has_any
 
     async def _adopt(self, store: IndexStore, definition: Definition, builds: Builds | None, revision: int) -> None:
         component, client, generation = definition.name, self._binding.client, self._binding.record.generation

@@ -124,6 +124,7 @@ class Matches(Listing[tuple[K, V]]):
         self._type = type
         self._query = query
         self._left = limit
+        self._page_rows = PAGE_ROWS // 4
         self._hits: deque[Hit] = deque()
         self._last: Hit | None = None
         self._unread: Query | None = query
@@ -144,11 +145,12 @@ class Matches(Listing[tuple[K, V]]):
         while not self._hits:
             if self._unread is None or self._left == 0:
                 raise StopAsyncIteration
-            limit = PAGE_ROWS if self._left is None else min(self._left, PAGE_ROWS)
+            limit = self._page_rows if self._left is None else min(self._left, self._page_rows)
             page: Page = await definition.runtime().search(Find(self._unread, limit), Page)
             self._query = msgspec.structs.replace(self._query, build=page.build)
             self._unread = None if page.last is None else self._query.after(page.last)
             self._hits.extend(page.hits)
+            self._page_rows = min(2 * len(page.hits) + 1, PAGE_ROWS)  # a worker cuts a page of large values short
         hit = self._last = self._hits.popleft()
         if self._left is not None:
             self._left -= 1

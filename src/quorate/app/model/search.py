@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from quorate.app.model.terms import END, TERM_BYTES_MAX
+from quorate.app.model.terms import END, FAMILIES, TERM_BYTES_MAX
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 
@@ -75,7 +75,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
         try:
             data = base64.urlsafe_b64decode(str.strip(cursor) + "==")
             other = msgspec.msgpack.decode(data[:-4], type=Query)
-            if other.to_cursor() != cursor.strip():
+            if other.to_cursor() != cursor.strip() or other.family not in (b"", *FAMILIES):
                 raise ValueError
         except (TypeError, ValueError, msgspec.DecodeError):
             raise InvalidArgument(f"invalid cursor {cursor!r:.80}: pass the cursor of a search of {shown}") from None

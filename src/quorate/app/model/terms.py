@@ -38,6 +38,7 @@ FAMILIES: Final = {
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _SIGN: Final = 1 << 63
+_EXACT_MAX: Final = 1 << 53
 _INVERT: Final = bytes(range(255, -1, -1))
 _pack_float: Final = struct.Struct(">d").pack
 _pack_count: Final = struct.Struct(">cQ").pack
@@ -49,7 +50,9 @@ def encode_term(term: Any) -> bytes:
     >>> encode_term(("anna", 2)) < encode_term(("anna", 10.5)) < encode_term("anna!")
     True
     """
-    data = b"".join([encode_part(part) for part in term]) if isinstance(term, tuple) else encode_part(term)
+    data = b""
+    for part in term if isinstance(term, tuple) else (term,):
+        data += _ENCODERS.get(type(part), encode_part)(part)
     if len(data) > TERM_BYTES_MAX:
         raise ValueError(f"the result has {len(data)} bytes: expected at most {TERM_BYTES_MAX}; use a prefix or a hash")
     return data + END
@@ -81,7 +84,7 @@ def parse_part(text: str, family: bytes) -> bytes:
 
 
 def _encode_text(value: str) -> bytes:
-    return b"s%b\0\1" % str.encode(value, "utf-8", "surrogatepass").replace(b"\0", b"\0\xff")
+    return b"s" + str.encode(value, "utf-8", "surrogatepass").replace(b"\0", b"\0\xff") + b"\0\1"
 
 
 def _encode_bytes(value: bytes) -> bytes:
@@ -89,14 +92,17 @@ def _encode_bytes(value: bytes) -> bytes:
 
 
 def _encode_float(value: float, rest: bytes = b"=") -> bytes:
-    if value != value:
-        raise ValueError("NaN cannot be ordered: use None, or another number")
-    data = _pack_float(value + 0.0)  # the sum turns -0.0 into 0.0
-    return b"n%b%b" % (data.translate(_INVERT), rest) if value < 0 else b"n%c%b%b" % (data[0] | 128, data[1:], rest)
+    if value >= 0:
+        return b"n" + _pack_float(-abs(value)) + rest  # sets the highest bit, also for -0.0
+    if value < 0:
+        return b"n" + _pack_float(value).translate(_INVERT) + rest
+    raise ValueError("NaN cannot be ordered: use None, or another number")
 
 
 def _encode_int(value: int) -> bytes:
-    return _encode_float(float(value)) if -(1 << 53) <= value <= 1 << 53 else _encode_decimal(Decimal(value))
+    if 0 < value <= _EXACT_MAX:  # the usual case, without a further call
+        return b"n" + _pack_float(-value) + b"="
+    return _encode_float(float(value)) if abs(value) <= _EXACT_MAX else _encode_decimal(Decimal(value))
 
 
 def _encode_decimal(value: Decimal) -> bytes:

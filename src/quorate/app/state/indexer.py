@@ -44,7 +44,8 @@ class Indexer:
     def check(self, schema: int, value: Value, shown: str) -> None:
         """Raise InvalidArgument if a value cannot be indexed."""
         rows, errors = self._evaluate(schema, value)
-        for name, error in errors.items():
+        if errors:
+            name, error = next(iter(errors.items()))
             raise InvalidArgument(
                 f"the index {name} cannot take the new state of {shown}, so that was not stored: {_describe(error)}"
             ) from error
@@ -55,8 +56,9 @@ class Indexer:
         value = changes.fields["value"]
         if value and value is not self._checked:
             self.check(changes.fields.get("schema", head.schema), value, shown)
-        self._replace(head, changes, self._checked_rows if value else {})
-        self._checked, self._checked_rows = (), {}
+        rows, self._checked = self._checked_rows if value else {}, ()
+        if tuple(rows.values()) != head.indexed:
+            self._replace(head, changes, rows)
 
     def repair(self, head: Head) -> tuple[Changes, dict[str, str]]:
         """Return the changes that give a stored value its rows, and the error of each index that cannot take it."""
