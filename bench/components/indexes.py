@@ -2,8 +2,8 @@
 
 calls   Idempotent calls of 64 keys that read and write a record, without an index and with two, in turns. The figures
         are the processor time of the worker, which has the callers too, and the time that passes for each call.
-build   A worker starts with a new index over --keys stored keys, and over a tenth of them. One caller makes calls during
-        the first seconds, and again after the build. Those seconds do not count for the time of a key.
+build   A worker starts with a new index over --keys stored keys, and over a tenth of them. One caller makes calls
+        during the first seconds, and again after the build. Those seconds do not count for the time of a key.
 find    The 20 orders of a customer, asked in the worker's process, among --keys keys and among a thousand. On
         PostgreSQL also with hand-written asyncpg: a prepared SELECT on an indexed table, and decoding its values.
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import sys
 from datetime import date, datetime, timezone
 from typing import Any
 
@@ -113,7 +114,7 @@ async def test_cursor_continues_and_refuses_what_it_does_not_belong_to():
     ("result", "text"),
     [
         (lambda: 1 // 0, "ZeroDivisionError"),
-        (lambda: exit(3), "SystemExit"),  # noqa: PLR1722
+        (lambda: sys.exit(3), "SystemExit"),
         (lambda: float("nan"), "NaN"),
         (lambda: datetime(2026, 1, 1), "no time zone"),
         (lambda: "x" * 600, "at most 512"),

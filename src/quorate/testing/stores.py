@@ -12,8 +12,20 @@ from typing import Any, Final, get_args
 
 from quorate.app.model.slots import SlotId
 from quorate.app.state.store import (
-    TIMED, Address, Commit, Due, Entry, IndexRange, IndexStore, Kind, Listed, Match, Row, StateStore, scan_back,
-)  # fmt: skip
+    TIMED,
+    Address,
+    Commit,
+    Due,
+    Entry,
+    IndexRange,
+    IndexStore,
+    Kind,
+    Listed,
+    Match,
+    Row,
+    StateStore,
+    scan_back,
+)
 from quorate.errors import LimitExceeded, Moved
 
 __all__ = ["StateStoreSuite"]

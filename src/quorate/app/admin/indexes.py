@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -13,14 +14,15 @@ from quorate.app.admin.values import key_fields, to_json
 from quorate.app.hosting.asking import able_workers
 from quorate.app.hosting.finder import describe_progress
 from quorate.app.hosting.requests import ParseQuery
-from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query
+from quorate.app.model.search import Count, Find, Hit, IndexNotReady, Page, Query
 from quorate.app.placement.builds import Build, Builds, lacking, read_builds
 from quorate.errors import InvalidArgument
 
 __all__ = ["Search", "count_matches", "find_matches", "list_indexes"]
 
 
-class Search(NamedTuple):
+@dataclass(frozen=True)
+class Search:
     """A search as a person has typed it."""
 
     component: str
@@ -68,7 +70,7 @@ async def find_matches(admin: Admin, search: Search, after: str | None, limit: i
     """Return a page of keys with their values. ``next`` is the cursor of the next page, or None on the last one."""
     query = await _parse(admin, search)
     query = query if after is None else query.resume(after)
-    hits, unread = [], query
+    hits, unread = list[Hit](), query
     while len(hits) <= limit:
         page: Page = await _ask(admin, Find(unread, limit + 1 - len(hits)), Page)
         hits += page.hits
@@ -94,7 +96,7 @@ async def _parse(admin: Admin, search: Search) -> Query:
     for text in filter(None, (search.index, *search.parts, search.since, search.before)):
         try:
             text.encode()
-        except UnicodeError:
+        except UnicodeError:  # noqa: PERF203
             raise InvalidArgument(f"invalid condition {text!r}: expected text in UTF-8") from None
     whole = Query.of((component, search.index, declared.get(search.index, 0)), (), b"", b"", search.reverse)
     query: Query = await _ask(admin, ParseQuery(whole, list(search.parts), search.since, search.before), Query)
