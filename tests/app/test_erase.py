@@ -118,7 +118,7 @@ async def test_older_rows_are_hidden_while_their_sweep_is_held_up(store, monkeyp
 
 
 @on_every_store
-@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("is_stored", [pytest.param(False, marks=pytest.mark.slow), True])
 @in_event_loop
 async def test_crash_at_each_commit_of_an_erase_and_its_sweeps_leaves_the_new_key_alone(store, is_stored, monkeypatch):
     for number in itertools.count():

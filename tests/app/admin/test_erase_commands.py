@@ -1,14 +1,16 @@
 """``quorate app erase`` and ``release-receipts``."""
 
 import asyncio
+import time
 import uuid
 
-from app.admin.bank import Account, Card
+from app.admin.bank import Account, Card, app
 from app.admin.conftest import on_every_store
 from app.rig import until
 from app.stored_rows import mentions, rows
 from quorate.app.placement.table import RECEIPTS
 from quorate.app.state import receipts
+from quorate.app.sync import SyncRunning
 
 CARD = "00000000-0000-0000-0000-000000000007"
 
@@ -66,3 +68,15 @@ def test_upgraded_app_releases_receipts_only_after_the_command(shell, worker, st
     worker.call(until(Account.at("ben").balance, 2))
     worker.call(until(lambda: count("received"), 0))
     assert shell.json(f"release-receipts bank -y --store {store}")["released"] == 0
+
+
+def test_import_keeps_the_marker_and_the_release_of_receipts_and_counts_as_a_write(shell, url, tmp_path):
+    with SyncRunning(lambda: app.run(url)) as worker:
+        worker.call(Account.at("anna").pay("ben", 1))
+    shell.run("export bank", str(tmp_path / "bank"))
+    shell.url, before = f"{url}-copy", time.time()
+    shell.run("import bank", str(tmp_path / "bank"))
+    with SyncRunning(lambda: app.run(shell.url)) as worker:
+        table = worker._reconnect().watcher.table
+        assert (table.format, table.receipts, table.imported_at >= before) == (3, b"released", True)
+        worker.call(until(Account.at("ben").balance, 1))

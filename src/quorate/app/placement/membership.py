@@ -25,8 +25,10 @@ from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     FORMAT,
     NEW_APP,
+    NEWEST_FORMAT,
     PLANS,
     RECEIPTS,
+    RELEASED,
     WORKERS,
     Worker,
     component_key,
@@ -184,6 +186,8 @@ class Membership:
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
         format = max(table.format, FORMAT if self._excludes_older else 1)
+        if table.receipts == RELEASED:  # all marked components may have been removed
+            format = NEWEST_FORMAT
         is_new_app = bool(new) and not (table.declarations or table.receipts)
         try:
             committed = await commit_with_reserve(
