@@ -387,3 +387,17 @@ async def test_large_values_come_in_short_pages():
         for number in range(12):
             await order.at(f"k{number}", timeout=60).put(Record("x" * 400_000, number))
         assert await keys_of(order.open_cents.find(reverse=True)) == [f"k{number}" for number in range(11, -1, -1)]
+
+
+@asynchronous
+async def test_database_that_went_back_just_after_a_build_gets_a_new_one():
+    app, order = program(by_customer=by_customer)
+    async with filled(5) as workers:
+        worker = await workers.start(app)
+        matches = order.by_customer.find(limit=1)
+        await eventually(lambda: listed(matches))
+        worker.indexes.went_back(lambda: None)
+        await worker.indexes.join()
+        assert await eventually(order.by_customer.count) == 5
+        with pytest.raises(InvalidArgument, match="built again"):
+            await listed(order.by_customer.find(cursor=matches.cursor))
