@@ -216,9 +216,12 @@ async def test_heads_lose_old_results_and_the_names_of_cleared_maps(store):
 
 @on_every_store
 @pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
-@in_event_loop
-async def test_store_is_as_before_after_keys_have_received_sent_and_been_erased(store, count, request, monkeypatch):
+def test_store_is_as_before_after_keys_have_received_sent_and_been_erased(store, count, request, monkeypatch):
     monkeypatch.setattr(apps.AppRig.settle, "__defaults__", (3600.0,))
+    asyncio.run(erase_many(store, count, request))
+
+
+async def erase_many(store, count, request):
     app, customer, events = declare(max_active=2000)
     async with run_app(app, store=store) as rig:
         await customer.at("stays").move("street")
