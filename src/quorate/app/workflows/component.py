@@ -196,8 +196,8 @@ class Runs(Component[str]):
         if record.ended is not None:
             yield await self._stored.outcome()
         else:
-            is_stuck = record.status == "stuck"
-            yield Entry("end", f"it is stuck at {record.line}: {record.reason}" if is_stuck else "it goes on", 0.0)
+            doing = "it is stuck" if record.status == "stuck" else "it goes on"
+            yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
     # For other runs
 
@@ -214,6 +214,7 @@ class Runs(Component[str]):
     async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         stored = self._stored
+        self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
         if stored.exists and stored.record.ended is None and stored.record.incarnation == incarnation:
             await stored.journal.put(CHILD + step, outcome)
             await self._wake()
