@@ -17,7 +17,7 @@ from quorate.app.state.store import Address, Entry
 
 __all__ = ["HOLD_SECONDS", "RUNNING", "STEP_RESULT", "RunHead", "caller_of", "hold_result"]
 
-RUNNING: Final = b"quorate: running"
+RUNNING: Final = b"quorate.running"
 """The reminder of a run that is running or stuck. It is for the next owner of the slot, so it is never overdue."""
 STEP_RESULT: Final = b"step:"
 HOLD_SECONDS: Final = 3600.0

@@ -82,6 +82,7 @@ class Runs(Component[str]):
     async def on_activate(self) -> None:
         """Read the record."""
         self._stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
+        self._activation._needs_hook = False  # only a loaded run needs on_deactivate(), which costs as much as a step
         await self._stored.load()
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
@@ -112,10 +113,11 @@ class Runs(Component[str]):
             self._driver.poke(has_timer_fired=is_timer)
 
     def _create_driver(self) -> Driver:
+        self._activation._needs_hook = True
         return Driver(self.engine, self.__quorate_program__, self._activation, self._stored, self._on_driver_end)
 
     def _on_driver_end(self) -> None:
-        self._driver = None
+        self._driver, self._activation._needs_hook = None, False
         for waiter in self._waiters or ():
             if not waiter.done() and self._stored.record.ended is not None:
                 waiter.set_result(None)
@@ -182,7 +184,7 @@ class Runs(Component[str]):
     @stream
     async def result(self, seconds: float) -> AsyncIterator[Entry]:
         """Yield the last entry, or after some seconds an open one whose name says what the run does."""
-        if self._record().ended is None:
+        if has_waited := self._record().ended is None:
             waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines
             waiters = self._waiters = self._waiters or set()
             waiters.add(waiter)
@@ -195,6 +197,8 @@ class Runs(Component[str]):
         record = self._record()
         if record.ended is not None:
             yield await self._stored.outcome()
+            if has_waited and not self._waiters and len(self._activation._streams) == 1:
+                self._activation._fail()  # it is rarely asked for again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it goes on"
             yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)

@@ -163,7 +163,7 @@ class Replay:
         self.warning: Fault | None = None
         """A mistake that does no harm to the run."""
         self.instance: Any = object.__new__(program.cls)
-        vars(self.instance).update(resources, id=id, _replay=self)
+        vars(self.instance).update(resources, id=id)
         self._record = record
         self._stored = -1
         """The position of the last stored outcome, if the run has been loaded from the store."""
@@ -279,8 +279,8 @@ class Replay:
         self._unloaded_tasks = list(self.loop.tasks)
         for _ in range(UNLOAD_ROUNDS):
             if not self.loop.tasks:
-                vars(self.instance).pop("_replay", None)  # no cycle is left for the garbage collector
                 self._context.barrier, self.loop.refuse, self._unloaded_tasks = None, str, []
+                self._context.replay = self._main = None  # type: ignore[assignment]  # leaves no cycle
                 return None
             for task in list(self.loop.tasks):
                 task.cancel()

@@ -19,7 +19,7 @@ from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = ["TIMER", "StoredRun"]
 
-TIMER: Final = b"quorate: timer"
+TIMER: Final = b"quorate.timer"
 """The reminder for the next sleep, timeout or retry, and after the end for the erase."""
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
