@@ -83,6 +83,7 @@ class Model:
             and (since is None or term[len(parts)] >= since)
             and (before is None or term[len(parts)] < before)
         ]
+        assert await index.count() == len(rows)
         matches = index.find(*parts, since=since, before=before, reverse=reverse, limit=limit)
         first = await listed(matches)
         assert first == expected[:limit]
@@ -97,17 +98,18 @@ class Model:
                     await self.compare(version, name)
 
     async def replace_worker(self, version):
-        await self.workers.start(self.programs[version][0])
+        worker = await self.workers.start(self.programs[version][0])
         if len(self.workers.workers) > 2:
             await self.random.choice([self.workers.stop, self.workers.kill])(self.workers.workers[0])
+        await eventually(lambda: asyncio.sleep(0, worker.host.owned), bool)
 
     async def run(self, deployments):
         await self.workers.start(self.programs[-1][0])
-        for version in [0, *(self.random.choice([0, 0, 1, 2, 3]) for _ in range(deployments)), 0]:
+        for version in [0, 3, *(self.random.choice([0, 0, 1, 2, 3]) for _ in range(deployments)), 0]:
             for _ in range(self.random.randint(2, 3)):  # the third replacement meets the build
                 await asyncio.gather(self.replace_worker(version), self.write_some())
-                await self.compare_all()
                 await self.write_some()
+                await self.compare_all()
             for name in VERSIONS[version]:
                 await eventually(lambda: self.compare(version, name))  # noqa: B023
             await self.write_some()
@@ -133,7 +135,7 @@ async def count_rows(store):
 def check_locally(store, seed):
     async def main():
         async with aio.local() as client:
-            await check(client, store, seed, 4)
+            await check(client, store, seed, 3)
 
     asyncio.run(main())
 
@@ -161,6 +163,6 @@ def test_find_agrees_with_filtering_in_postgresql(database, seed):
 def test_find_agrees_with_filtering_over_other_services(service_url, seed):
     async def main():
         async with aio.connect(service_url, timeout=PATIENCE) as client:
-            await check(client, "cluster", seed, 2)
+            await check(client, "cluster", seed, 1)
 
     asyncio.run(main())

@@ -25,6 +25,18 @@ CREATE TABLE {schema}.quorate_seals (
 );
 """
 
+_SEARCH: Final = """
+RETURN QUERY (
+    SELECT substr(i.place, 1, i.name_bytes), substr(i.place, i.name_bytes + 1), coalesce((
+        SELECT h.head FROM {schema}.quorate_heads h
+        WHERE (h.app, h.component, h.key) = (_app, _component, substr(i.place, i.name_bytes + 1))
+    ), '') FROM {schema}.quorate_indexed i
+    WHERE (i.app, i.component) = (_app, _component) AND i.place >= _start AND i.place < _end
+    ORDER BY i.place ASC LIMIT _limit
+) UNION ALL SELECT s.seal, NULL::bytea, NULL::bytea FROM {schema}.quorate_seals s
+WHERE (s.app, s.component, s.name) = (_app, _component, _index);
+"""
+
 ROUTINES: Final = """
 CREATE FUNCTION {schema}.quorate_write_entries(
     _app integer, _accepted boolean[], _components text[], _keys bytea[], _kinds text[], _slots text[], _names bytea[],
@@ -81,20 +93,7 @@ CREATE FUNCTION {schema}.quorate_search(
 ) RETURNS TABLE (name bytea, key bytea, head bytea) {settings} AS $$
 BEGIN
     PERFORM {schema}.quorate_check(_app, _cluster);
-    RETURN QUERY SELECT substr(r.place, 1, r.name_bytes), substr(r.place, r.name_bytes + 1), coalesce((
-        SELECT h.head FROM {schema}.quorate_heads h
-        WHERE (h.app, h.component, h.key) = (_app, _component, substr(r.place, r.name_bytes + 1))
-    ), '') FROM ((
-        SELECT i.place, i.name_bytes FROM {schema}.quorate_indexed i
-        WHERE NOT _back AND (i.app, i.component) = (_app, _component) AND i.place >= _start AND i.place < _end
-        ORDER BY i.place LIMIT _limit
-    ) UNION ALL (
-        SELECT i.place, i.name_bytes FROM {schema}.quorate_indexed i
-        WHERE _back AND (i.app, i.component) = (_app, _component) AND i.place >= _start AND i.place < _end
-        ORDER BY i.place DESC LIMIT _limit
-    )) r;
-    RETURN QUERY SELECT s.seal, NULL::bytea, NULL::bytea FROM {schema}.quorate_seals s
-    WHERE (s.app, s.component, s.name) = (_app, _component, _index);
+    IF _back THEN {search_back} ELSE {search_forward} END IF;
 END $$;
 
 CREATE FUNCTION {schema}.quorate_count_indexed(
@@ -160,4 +159,4 @@ BEGIN
     GET DIAGNOSTICS _deleted = ROW_COUNT;
     COMMIT;
 END $$;
-"""
+""".replace("{search_forward}", _SEARCH).replace("{search_back}", _SEARCH.replace(" ASC ", " DESC "))
