@@ -33,7 +33,7 @@ from common.processes import BENCH, child, processor_seconds, receive, resident_
 from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
-from quorate.app.model.slots import slot_of
+from quorate.app.core._core import slot_of
 from quorate.app.state.binding import open_catalog
 from quorate.app.state.store import Row
 from quorate.testing import PostgresServer, ProcessCluster

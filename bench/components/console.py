@@ -20,8 +20,8 @@ import httpx
 import quorate
 import quorate.app as q
 from common.processes import BENCH
+from quorate.app.core._core import slot_of
 from quorate.app.hosting.traffic import Meter
-from quorate.app.model.slots import slot_of
 from quorate.cli.processes.console import console_process
 from quorate.testing import ProcessCluster
 

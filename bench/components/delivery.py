@@ -25,7 +25,6 @@ from typing import Any, Final
 import quorate.app as q
 from common.output import machine, table
 from common.processes import BENCH, child, receive, resident_bytes
-from quorate.app.state import results
 from quorate.app.state.store import Address
 from quorate.testing import ProcessCluster
 
@@ -154,7 +153,7 @@ async def measure_heads(running: q.Running) -> list[int]:
 
 async def measure_sweeps(running: q.Running) -> dict[str, float]:
     """Return how many results a pipelined key creates a second, and how many seconds' worth of them are left."""
-    kept: Any = results
+    kept: Any = sys.modules.get("quorate.app.core._core") or sys.modules["quorate.app.state.results"]  # or in 0.2
     kept.KEPT_SECONDS = 0.0
     ids, begin = itertools.count(), time.monotonic()
 

@@ -42,13 +42,13 @@ class Referee:
         """Check the events since the last call. Raise AssertionError for a violation."""
         for event in self._watch.collect():
             _, *kind, name = event.name.decode().split("/")
-            if kind[0] == "state":
+            if kind[:1] == ["state"]:
                 self._wrote(event, name)
-            elif kind[1] == "claims":
+            elif kind[:2] == ["live", "claims"]:
                 self._claimed(event, int(name), now)
-            elif kind[1] == "plans" and event.kind is EventKind.PUT:
+            elif kind[:2] == ["live", "plans"] and event.kind is EventKind.PUT:
                 self._planned(SlotMap.from_bytes(event.value))
-            elif kind[1] == "workers" and event.kind is EventKind.PUT:
+            elif kind == ["live", "workers"] and event.kind is EventKind.PUT:
                 is_leaving = msgspec.json.decode(event.value).get("leaving", False)
                 (self._leaving.add if is_leaving else self._leaving.discard)(name)
 

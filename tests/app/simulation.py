@@ -25,6 +25,7 @@ from app.referee import Referee, value_of
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
+from quorate.app.core._core import Deadlines, use_clock
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.problems import Problems
@@ -37,7 +38,6 @@ from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.key import Storage
-from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.failures import MovedTo
 from quorate.app.transport.wire import Call, Failure, HandOver, Message, Reply
 from quorate.client.outcomes import checked
@@ -182,7 +182,7 @@ class Process:
         if receiver is not None and fate < 0.95:
             simulation.handed_over += len(message.slots)
             delay = simulation.random.uniform(0.0, 3.0) if fate < 0.05 else 0.0
-            receiver.loop.call_later(delay, receiver.host.take_over, message, answer)
+            receiver.loop.call_later(delay, receiver.membership.receive_slots, message, answer)
         try:
             return await asyncio.wait_for(answered, HAND_OVER_SECONDS)
         except asyncio.TimeoutError:
@@ -292,6 +292,7 @@ class Simulation:
         import quorate.recipes.group as clocked
 
         clock = clocked.time
+        use_clock(clock.monotonic)
         for name, module in list(sys.modules.items()):
             if name.startswith(("quorate.app", "quorate.api")) and getattr(module, "time", None) is time:
                 self._patched.append((module, time))
@@ -304,6 +305,7 @@ class Simulation:
                 process.end()
         for module, original in self._patched:
             module.time = original
+        use_clock(None)
         self.rig.__exit__(None, None, None)
 
     # Events

@@ -11,8 +11,9 @@ import pytest
 import quorate.app as q
 from app.rig import Counter, Gate, ignore_unaccepted_sockets, rigged, until
 from quorate import LimitExceeded, QuorateError
+from quorate.app.core import _core
 from quorate.app.hosting import courier, neighbor
-from quorate.app.state import reserve, results
+from quorate.app.state import reserve
 
 
 @rigged
@@ -67,7 +68,7 @@ async def test_calls_with_large_results_all_answer(rig, calls):
 @pytest.mark.parametrize(("callers", "results_max"), [(15, 10)])
 @rigged
 async def test_key_serves_any_number_of_short_lived_callers(rig, callers, results_max):
-    rig.monkeypatch.setattr(results, "RESULTS_MAX", results_max)
+    rig.monkeypatch.setattr(_core, "RESULTS_MAX", results_max)
 
     @rig.app.sharded(slots=1)
     class Cart(Counter): ...

@@ -21,12 +21,12 @@ import quorate.aio
 import quorate.app as q
 from app.rig import PATIENCE, until
 from quorate import Overloaded, Unreachable
+from quorate.app.core._core import PART_BYTES, Deadlines
 from quorate.app.placement.certificates import new_certificate
-from quorate.app.transport import budget, listener, peers, wire
-from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport import budget, connection, listener, peers
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import PART_BYTES, Call, Challenge, Hello, Reply, compute_proof
+from quorate.app.transport.wire import Call, Challenge, Hello, Reply, compute_proof
 from quorate.testing.processes import reserve_port
 
 MIB = 1 << 20
@@ -290,7 +290,7 @@ def test_worker_with_few_descriptors_serves_calls_and_probes_in_a_crowd(tmp_path
 
 @with_port
 async def test_incomplete_messages_of_one_connection_are_bounded(port, monkeypatch, caplog):
-    monkeypatch.setattr(wire, "PARTED_BYTES_MAX", 20 * PART_BYTES)
+    monkeypatch.setattr(connection, "PARTED_BYTES_MAX", 20 * PART_BYTES)
     reader, writer = await port.raw(greets=True)
     writer.write(b"".join(part(number) for number in range(21)))
     await wait_for_end(reader)
@@ -339,7 +339,7 @@ async def test_caller_that_waits_for_its_turn_keeps_its_connection(port, monkeyp
 @with_port
 async def test_long_messages_of_many_callers_arrive_through_a_small_budget(port, is_encrypted, monkeypatch):
     monkeypatch.setattr(budget, "INCOMPLETE_BYTES_MAX", MIB // 2)
-    monkeypatch.setattr(wire, "BATCH_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(connection, "BATCH_BYTES_MAX", 2 * MIB)
     sizes, hold = [], budget.Budget.hold
     monkeypatch.setattr(budget.Budget, "hold", lambda *args: (hold(*args), sizes.append(args[0].incomplete_bytes)))
     callers = [await port.connect() for _ in range(8)]

@@ -15,10 +15,11 @@ import pytest
 from app.rig import PATIENCE, Counter, rigged, until
 from quorate import Moved
 from quorate.app.admin.connection import open_admin
-from quorate.app.transport.deadlines import Deadlines
+from quorate.app.core._core import Deadlines
+from quorate.app.transport.connection import Connection
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import Call, Connection, End
+from quorate.app.transport.wire import Call, End
 
 
 async def stop_during_handshake(first: str, steps: int) -> bool:
@@ -57,13 +58,13 @@ def test_each_pass_begins_with_a_short_frame():
     async def send_bursts():
         connection, transport = Connection(Mock(), Mock(), Mock()), Mock()
         connection.connection_made(transport)
-        for count in 200, 20:
+        for count in 400, 40:
             for id in range(count):
                 connection.send(End(id))
             await asyncio.sleep(0)
         return [len(msgspec.msgpack.decode(call.args[0][4:])) for call in transport.write.call_args_list]
 
-    assert asyncio.run(send_bursts()) == [16, 32, 64, 64, 24, 16, 4]
+    assert asyncio.run(send_bursts()) == [32, 64, 128, 128, 48, 32, 8]
 
 
 def test_stop_that_is_cancelled_at_once_has_said_goodbye():

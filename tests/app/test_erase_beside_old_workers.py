@@ -89,7 +89,7 @@ async def has_kind(running, kind):
 @in_event_loop
 async def test_erase_and_expiry_wait_for_the_last_old_worker(url, store, monkeypatch, caplog):
     monkeypatch.setattr(expiry, "LATENESS_SECONDS_MIN", 0.05)
-    monkeypatch.setattr("quorate.app.state.results.KEPT_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.app.core._core.KEPT_SECONDS", 0.0)
     app, customer, _ = customers.declare(expire=0.2)
     async with contextlib.AsyncExitStack() as stack:
         async with old_worker(url, store):

@@ -100,7 +100,7 @@ def test_worker_refuses_slots_that_the_plan_gives_to_others(has_old_epoch: bool)
             second.host.own(("Cell", slot), epoch - 1)
             old = second.host.owned["Cell", slot]
         answered: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-        second.host.take_over(HandOver(7, (("Cell", slot, epoch), ("Unknown", 0, 1))), answered.set_result)
+        second.membership.receive_slots(HandOver(7, (("Cell", slot, epoch), ("Unknown", 0, 1))), answered.set_result)
         answer = await answered
         assert isinstance(answer, Reply)
         assert msgspec.msgpack.decode(answer.value) == [0, 0]

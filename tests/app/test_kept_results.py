@@ -13,8 +13,8 @@ import quorate.app as q
 from app.rig import PATIENCE, Counter, rigged, time_out, until
 from quorate import ConnectionLost, Rejected
 from quorate.app.admin.connection import open_admin
+from quorate.app.core._core import OVERHEAD_BYTES
 from quorate.app.hosting.requests import Write
-from quorate.app.state import results
 from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
 from quorate.app.transport.wire import Call
@@ -140,7 +140,7 @@ async def test_large_value_beside_small_results_does_not_shut_out_older_workers(
     storage = rig.worker.host._storage
     require = AsyncMock()
     storage.formats.require = require
-    await scanner.store_plainly(storage.store.value_max - results.OVERHEAD_BYTES - 10)
+    await scanner.store_plainly(storage.store.value_max - OVERHEAD_BYTES - 10)
     require.assert_not_awaited()
 
 

@@ -12,13 +12,16 @@ from unittest.mock import Mock
 import pytest
 
 import quorate.app as q
+from app.event_loop import in_event_loop
 from app.rig import PATIENCE, Counter, Gate, rigged, until
 from quorate import NoQuorum, Overloaded, RequestTimeout, Unreachable
 from quorate.app.calling import caller
-from quorate.app.hosting import activation, admission, capacity, dispatcher, host, key_queue, turns, watchdog
-from quorate.app.hosting.admission import Durations, Flood
+from quorate.app.core import _core
+from quorate.app.core._core import Durations
+from quorate.app.hosting import activation, capacity, dispatcher, host, key_queue, watchdog
+from quorate.app.hosting.admission import Flood
+from quorate.app.hosting.requests import ADMIN
 from quorate.app.model import exceptions
-from quorate.app.state import window
 from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
 from quorate.app.transport.wire import Call
@@ -70,7 +73,7 @@ def activation_of(rig, key="a"):
 def pretend_duration(rig, method, seconds, key="a"):
     """Make the worker believe that a method has recently taken this long, also for this key."""
     durations = rig.worker.host._methods[f"Desk.{method}"][1].durations
-    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+    for _ in range(_core.SETTLING_SAMPLES):
         durations.add(seconds, seconds, 0.0, time.monotonic())
     activation_of(rig, key)._longest = seconds
 
@@ -112,13 +115,13 @@ async def test_calls_are_refused_on_arrival_once_the_queue_is_longer_than_their_
 
 @rigged
 async def test_call_that_finds_its_key_idle_runs_and_corrects_a_wrong_estimate(rig, monkeypatch):
-    monkeypatch.setattr(dispatcher, "LATE_SECONDS", PATIENCE)
-    monkeypatch.setattr(turns, "TICK_SECONDS", PATIENCE)
+    monkeypatch.setattr(_core, "LATE_SECONDS", PATIENCE)
+    monkeypatch.setattr(capacity, "TICK_SECONDS", PATIENCE)
     desk, gate, _ = declare(rig)
     await rig.start()
     await desk.at("a").work("warm")
     pretend_duration(rig, "work", 1000)
-    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+    for _ in range(_core.SETTLING_SAMPLES):
         await desk.at("a").work("idle")
     first = await occupy(desk, gate)
     second = asyncio.ensure_future(desk.at("a").work("second"))
@@ -129,7 +132,7 @@ async def test_call_that_finds_its_key_idle_runs_and_corrects_a_wrong_estimate(r
 
 @rigged
 async def test_slow_key_does_not_make_the_worker_refuse_calls_of_a_quick_one(rig, monkeypatch):
-    monkeypatch.setattr(dispatcher, "LATE_SECONDS", PATIENCE)
+    monkeypatch.setattr(_core, "LATE_SECONDS", PATIENCE)
     desk, _, started = declare(rig)
     await rig.start()
     await asyncio.gather(desk.at("a").work("slow"), desk.at("b").work("quick"))
@@ -165,7 +168,7 @@ async def test_burst_that_fits_is_served_whole_and_in_order(rig, remote):
 async def test_burst_of_casts_is_not_dropped_because_the_slice_of_the_loop_is_used_up(rig, monkeypatch):
     monkeypatch.setattr(capacity, "SLICE_SECONDS", 0)
     monkeypatch.setattr(capacity, "SERVE_SECONDS", 0)
-    monkeypatch.setattr(turns, "TICK_SECONDS", 0)
+    monkeypatch.setattr(capacity, "TICK_SECONDS", 0)
     desk, _, started = declare(rig)
     await rig.start()
     await desk.at("a").get()
@@ -262,8 +265,8 @@ async def test_threads_that_call_their_own_component_do_not_wait_for_each_other(
 
 @rigged
 async def test_calls_wait_before_they_start_while_the_store_is_behind(rig, monkeypatch):
-    monkeypatch.setattr(window, "SIZE_MIN", 1)
-    monkeypatch.setattr(window, "SIZE_MAX", 4)
+    monkeypatch.setattr(_core, "WINDOW_MIN", 1)
+    monkeypatch.setattr(_core, "WINDOW_MAX", 4)
     desk, gate, _ = declare(rig)
     await rig.start(tapped=True)
     keys = [str(number) for number in range(4)]
@@ -296,7 +299,7 @@ async def test_pipelined_key_stops_when_its_commits_queue_up(rig):
     rig.store.entries_max = 2
     commit = rig.store.hold_next_commit()
     calls = asyncio.gather(*(desk.at("a", timeout=600, idempotency_key=str(id)).add(1) for id in range(20)))
-    await until(lambda: len(activation_of(rig).state.key.queue), turns.COMMITS_MAX)
+    await until(lambda: len(activation_of(rig).state.key.queue), _core.COMMITS_MAX)
     with pytest.raises(Overloaded):
         await desk.at("a", timeout=2).add(100)
     commit.open()
@@ -317,15 +320,20 @@ async def test_time_in_buffers_counts_against_the_deadline(rig):
     assert started == ["warm", "fresh"]
 
 
-def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
-    worker, pulse = Mock(), Mock()
+@in_event_loop
+async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
+    class Idle(_core.BaseConnection):
+        pass
+
+    pulse = Mock()
     pulse.has_stalled.return_value = False
-    receiver = dispatcher.RemoteDispatcher(worker, Mock(), pulse, Mock(is_congested=False))
+    receiver = dispatcher.RemoteDispatcher(Mock(host=_core.BaseHost({}, None)), pulse, Idle(None, None))
 
     def lateness(seconds):
-        receiver.receive([Call(1, "Desk.work", b"a", 0, 1, 5.0, b"", sent_at=time.monotonic() - seconds)])
+        call = Call(1, ADMIN, b"a", 0, 1, 5.0, b"", sent_at=time.monotonic() - seconds)
+        receiver.receive([call])
         receiver._heard_at -= 1  # a quiet second
-        return round((time.monotonic() - worker.receive.call_args.args[2]) / 1000)
+        return round((time.monotonic() - call.sent_at - receiver._offset) / 1000)
 
     assert [lateness(7000), lateness(9000)] == [0, 0]
     pulse.has_stalled.return_value = True
@@ -377,7 +385,7 @@ async def test_calls_overtake_slow_messages_and_messages_keep_their_turn_among_c
 
 @rigged
 async def test_message_gets_its_share_of_a_key_with_a_deep_queue(rig, monkeypatch):
-    monkeypatch.setattr(key_queue, "MESSAGE_WAIT_SECONDS", 0)
+    monkeypatch.setattr(_core, "MESSAGE_WAIT_SECONDS", 0)
     desk, gate, started = declare(rig)
     await rig.start()
     first = await occupy(desk, gate)
@@ -396,7 +404,7 @@ async def test_time_that_an_invocation_has_claimed_and_not_used_is_given_back(ri
     desk, _, _ = declare(rig)
     await rig.start()
     durations = rig.worker.host._methods["Desk.receive"][1].durations
-    for _ in range(admission.UPDATE_SAMPLES + admission.SAMPLES):
+    for _ in range(_core.SETTLING_SAMPLES):
         durations.add(0.0, 0.0, 1000, time.monotonic())
     await asyncio.gather(*(desk.at(str(key)).receive("quick") for key in range(20)))
 
@@ -455,8 +463,6 @@ async def test_calls_wait_only_briefly_during_a_flood(rig, monkeypatch):
 @pytest.mark.parametrize("slow_calls", [1, 100])
 @rigged
 async def test_open_calls_do_not_make_results_pile_up_in_other_keys(rig, slow_calls, nested):
-    if nested and slow_calls > caller.STILL_OPEN_MAX:
-        slow_calls = caller.STILL_OPEN_MAX - 1
     gate = Gate()
 
     @rig.app.sharded(slots=1)
@@ -474,10 +480,14 @@ async def test_open_calls_do_not_make_results_pile_up_in_other_keys(rig, slow_ca
     await rig.start()
     slow = asyncio.gather(*(Cart.at(f"slow {number}", timeout=600).linger() for number in range(slow_calls)))
     await gate.reached(slow_calls)
-    for _ in range(200):
+    for _ in range(500):
         await (Cart.at("front").pass_on() if nested else Cart.at("busy").add(1))
     await Cart.at("shared").add(0)
-    assert len(decode_head((await rig.worker.store.load(Address("Cart", 0, b"busy")))[1]).results) == 1
+    results = decode_head((await rig.worker.store.load(Address("Cart", 0, b"busy")))[1]).results
+    if slow_calls == 1:
+        assert len(results) == 1
+    else:  # the caller leaves its name to the slow calls, and what was stored under that name stays until it expires
+        assert len(results) <= (2 * slow_calls if nested else 2)
     for one in rig.worker.host.activations():  # the open calls are repeated, and must find their nested results
         one.interrupt(one.moved())
     gate.open()

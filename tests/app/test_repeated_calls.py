@@ -80,7 +80,7 @@ def test_unknown_idempotent_call_never_raises_not_happened() -> None:
         call = asyncio.ensure_future(Savings.at("anna", timeout=2.0).deposit(7))
         while not deposits:
             await asyncio.sleep(0.001)
-        worker.host.is_alive = lambda: False  # from now on it answers that it does not own the key
+        worker.host.use_session(None)  # from now on it answers that it does not own the key
         with pytest.raises(Indeterminate):
             await call
 

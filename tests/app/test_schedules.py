@@ -11,9 +11,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from quorate import ConfigError
+from quorate.app.core._core import slot_of
 from quorate.app.jobs.record import Policy, Record, advance
 from quorate.app.jobs.schedule import Cron, Every
-from quorate.app.model.slots import Offer, Timing, slot_of
+from quorate.app.model.slots import Offer, Timing
 from quorate.app.placement.plan import next_plan
 from quorate.app.placement.table import Worker
 

@@ -18,10 +18,10 @@ import pytest
 import quorate.aio
 from app.shop import Cart, Ledger, app
 from quorate import CallFailed, Indeterminate, Moved
+from quorate.app.core._core import BaseHost, Deadlines
 from quorate.app.hosting.dispatcher import RemoteDispatcher
 from quorate.app.placement.plan import Decisions, Placer
 from quorate.app.placement.table import Table
-from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.wire import Call
@@ -189,10 +189,10 @@ async def follow_the_plan(workers: set[str]) -> None:
 
 def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happened() -> None:
     async def call() -> None:
-        unused: Any = None
+        unused = Mock(host=BaseHost({}, None))
         loop = asyncio.get_running_loop()
         server, peers = (
-            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, unused, Mock(), connection)),
+            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, Mock(), connection)),
             Peers("shop", "caller", b"secret", Deadlines(loop)),
         )  # fmt: skip
         opening = asyncio.ensure_future(peers.connect("w1", await server.start("127.0.0.1:0")))

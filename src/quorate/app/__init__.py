@@ -14,19 +14,20 @@
     async with app.run("quorate://h1:7400"):
         total = await Cart.at("anna").add(1290)
 
-The package is plain Python on the public asyncio client. Each layer uses only those below it::
+Each layer uses only those below it::
 
     application, running, sync     put the parts together
     metrics, tracing, checkup      observe a worker
     admin/       what the command line asks and does
     workflows/   runs, their journal and its replay (start with driver.py)
     jobs/        schedules and their component
-    hosting/     owned slots, activations, the life of a call (start with turns.py), reminders, the outbox
+    hosting/     owned slots, activations, waiting and failing calls, reminders, the outbox
     calling/     references, routing, retries
     placement/   the table, plans, claims, membership
     state/       the commit of a call (start with key.py); StateStore and its implementations
     transport/   frames, connections, encryption
     model/       components, methods, codec, context: declarations without I/O
+    core/        the compiled path of a successful call (start with _core.pyx)
 """
 
 from __future__ import annotations

@@ -22,9 +22,9 @@ from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
 from quorate.app.checkup import watch_declarations, watch_health
+from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.hosting.asking import Asker
-from quorate.app.hosting.capacity import THREADS
-from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
+from quorate.app.hosting.dispatcher import Dispatcher, Recipients, RemoteDispatcher
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.indexes import Indexes
@@ -57,9 +57,9 @@ from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
 from quorate.app.transport.addresses import advertised_address, choose_addresses
-from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
+from quorate.app.transport.wire import End, HandOver, SendAnswer
 from quorate.app.workflows.engine import Engine, programs_of
 from quorate.errors import ConfigError
 
@@ -234,12 +234,14 @@ class Running:
         self.vitals = vitals = Vitals(host, self.store, self.watcher)
         self.indexes = indexes = Indexes(definitions, storage.indexers, binding, host, self._asker, guard)
         stack.callback(indexes.close)
-        stack.callback(Maintenance(host, definitions, self.store, vitals, indexes).close)
+        maintenance = Maintenance(host, definitions, self.store, vitals, indexes)
+        stack.callback(maintenance.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
-        accept = functools.partial(RemoteDispatcher, host, topics, watchdog)
+        recipients = Recipients(host, topics, maintenance.receive, self._take_over)
+        accept = functools.partial(RemoteDispatcher, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption)
         listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
         address = await server.start(listen)
@@ -267,7 +269,7 @@ class Running:
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
-        here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))
+        here.channel = dispatcher = Dispatcher(recipients, here.receive)
         stack.callback(dispatcher.leave)
         stack.push_async_callback(host.stop)
         tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
@@ -282,6 +284,12 @@ class Running:
         for work in background:
             stack.callback(tasks.start(work).cancel)
         await stack.enter_context(contextlib.closing(Janitor(host, definitions.values(), storage, table))).start()
+
+    def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
+        if self.membership is None:  # the worker listens before it joins
+            answer(End(message.id))
+        else:
+            self.membership.receive_slots(message, answer)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None

@@ -180,7 +180,7 @@ class _AcrossForks:
         self._reconnect = reconnect
 
     def reference(self, *arguments: Any) -> Reference:
-        reference = self._running.caller.reference(*arguments)
+        reference: Reference = self._running.caller.reference(*arguments)
         reference.caller = self
         return reference
 

@@ -111,7 +111,7 @@ async def kill_worker(worker: Running) -> None:
         if task is not None:
             task.cancel()
     session, membership._session = membership._session, None
-    host.is_alive = lambda: False
+    host.use_session(None)
     for activation in host.activations():
         activation._needs_hook = False
         activation.take_waiting()

@@ -53,4 +53,4 @@ async def replay(
 
 
 def _reference(definition: Definition, *arguments: Any) -> Reference:
-    return reference_class(definition)(definition, None, *arguments)  # type: ignore[arg-type]
+    return reference_class(definition)(definition, None, *arguments)

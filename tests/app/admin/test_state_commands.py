@@ -19,7 +19,7 @@ from quorate.app import Retry, running
 from quorate.app.admin.values import from_json, to_json
 from quorate.app.hosting import maintenance, outbox, requests
 from quorate.app.sync import SyncRunning
-from quorate.app.transport import wire
+from quorate.app.transport import connection
 
 CALL = "call app.admin.bank:app"
 
@@ -75,7 +75,7 @@ def test_active_and_broken_keys_follow_changes(worker, shell):
 @pytest.mark.slow
 def test_items_are_set_and_deleted(worker, shell, monkeypatch):
     large = "x" * 300_000  # Consul takes little more
-    monkeypatch.setattr(wire, "MESSAGE_BYTES_MAX", 700_000)  # so a worker has to send three of them in parts
+    monkeypatch.setattr(connection, "MESSAGE_BYTES_MAX", 700_000)  # so a worker has to send three of them in parts
     for item in ("a", "ab", "b"):
         shell.run(f"state set bank Account anna --map a/b --item {item}", json.dumps(large))
     assert shell.json("state get bank Account anna", code=1)["maps"] == ["a/b"]

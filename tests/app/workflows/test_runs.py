@@ -411,8 +411,8 @@ async def test_call_of_a_former_owner_is_refused(world):
 
     sent = []
     for worker in world.rig.workers:
-        receive = worker.host.receive
-        worker.host.receive = lambda call, *rest, receive=receive: sent.append(call) or receive(call, *rest)
+        create = worker.host._new_invocation
+        worker.host._new_invocation = lambda call, *rest, create=create: sent.append(call) or create(call, *rest)
     run = await world.run(script)
     (late,) = [call for call in sent if call.method == "Stock.add"]
     await world.rig.kill(world.rig.worker_of(run))

@@ -17,7 +17,8 @@ import msgspec
 import xxhash
 
 from quorate.app.admin.removal import REMOVING
-from quorate.app.model.slots import Declaration, slot_of
+from quorate.app.core._core import slot_of
+from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import FORMAT, NEWEST_FORMAT
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported

@@ -15,13 +15,13 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
+from quorate.app.core._core import Deadlines
 from quorate.app.hosting.requests import ADMIN, Erase, Release, Request, Settle, Write
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.failures import decode_error
 from quorate.app.transport.peers import Peers

@@ -18,8 +18,8 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.readers import Reader
 from quorate.app.admin.values import key_fields, timestamp, to_json
+from quorate.app.core._core import slot_of
 from quorate.app.hosting.requests import Listed, ParseKey, Settle
-from quorate.app.model.slots import slot_of
 from quorate.app.state.head import EMPTY, Head, decode_head
 from quorate.app.state.messages import PAIR_BYTES, Receipt, StoredMessage, sequence_of
 from quorate.app.state.store import Address, Row

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.model.slots import Declaration, slot_of
+from quorate.app.core._core import slot_of
+from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import FORMAT
 from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
 from quorate.app.state.store import BulkStore, Row

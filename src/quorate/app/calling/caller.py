@@ -1,30 +1,32 @@
-"""Outgoing calls: sent to the owner of a slot, and again as long as that is safe."""
+"""Outgoing calls that are nested, have to wait or have failed, and streams and broadcasts.
+
+The path of a call is the state machine in ``core/outgoing.pxi``.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import copy
-import itertools
 import os
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from threading import get_ident
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, NoReturn, final
 
 import msgspec
 
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
-from quorate.app.model.context import MAYBE, CallId, Context, current, fingerprint
+from quorate.app.core._core import BaseCaller, Outgoing
+from quorate.app.model.call_id import CallId, fingerprint
+from quorate.app.model.context import MAYBE, Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.headers import current_headers
 from quorate.app.model.methods import Method
-from quorate.app.model.slots import Claim, Slot, place_of
+from quorate.app.model.slots import Claim, place_of
 from quorate.app.model.topics import matches
-from quorate.app.placement.table import FORMAT
+from quorate.app.placement.table import FORMAT, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.failures import MovedTo, decode_error
 from quorate.app.transport.peers import Answer, Peer, Peers
@@ -56,33 +58,25 @@ FORWARD_SECONDS: Final = 30.0
 """How long a cast waits for the next owner of its slot."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
-STILL_OPEN_MAX: Final = 64
 
 _epochs_decoder: Final = msgspec.msgpack.Decoder(tuple[int, ...])
 _callers: Final[weakref.WeakSet[Caller]] = weakref.WeakSet()
 
 
 @final
-class Caller:
+class Caller(BaseCaller):
     """Makes the calls of this process."""
 
+    _table: Table
+    _extensions: Extensions
+
     def __init__(self, watcher: TableWatcher, peers: Peers, extensions: Extensions) -> None:
-        self._name = os.urandom(8).hex()  # see CallId
-        self._extensions = extensions
-        self._injectors = extensions.injectors
-        self._classes: dict[Definition, type[Reference]] = {}
+        super().__init__(os.urandom(8).hex(), watcher.table, peers.by_worker, extensions)
         self._loop = asyncio.get_running_loop()
-        self._thread = get_ident()  # asking for the running loop costs a system call before Python 3.12
         self._watcher = watcher
-        self._table = watcher.table
         self._peers = peers
         self._checked_changes = 0
         watcher.listen(self._check_peers)
-        self._numbers: Iterator[int] = itertools.count(1)
-        self._idempotent_calls: dict[int, None] = {}  # numbers of the idempotent calls in flight, in order
-        self._calls_by_key: dict[tuple[str, bytes], list[int]] = {}
-        self._ended = ""
-        """Why this process makes no more calls; empty while the app runs."""
         _callers.add(self)
 
     def end(self, reason: str) -> None:
@@ -99,12 +93,8 @@ class Caller:
 
     # Calls
 
-    def reference(
-        self, definition: Definition, key: bytes, slot: Slot, timeout: float, idempotency_key: str | None = None
-    ) -> Reference:
-        """Return a reference whose calls go through this caller."""
-        cls = self._classes.get(definition) or self._classes.setdefault(definition, reference_class(definition))
-        return cls(definition, self.calls() if self._injectors else self, key, slot, timeout, idempotency_key)
+    def _reference_class(self, definition: Definition) -> type[Reference]:
+        return reference_class(definition)
 
     def calls(self) -> Calls:
         """Return what a reference calls: this object, inside the observers if there are any."""
@@ -114,137 +104,73 @@ class Caller:
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Any:
         """Call a method and return its result. For a cast, return None once it is sent."""
+        return await self._start(reference, method, arguments, named)
+
+    async def _call_from_elsewhere(
+        self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> Any:
+        """Serve a call after the end of the app, or from a thread that has a connection of its own."""
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
-        if get_ident() != self._thread:  # for example, a thread that has a connection of its own
-            elsewhere = asyncio.run_coroutine_threadsafe(self.call(reference, method, arguments, named), self._loop)
-            return await asyncio.wrap_future(elsewhere)
-        try:
-            data = method.encode_arguments(arguments, named)
-            call = Call(0, method.path, reference.key, reference.slot, 0, reference.timeout, data)
-            call.signature = method.signature
-            if self._injectors or current_headers.get():
-                call.extra = Extra(self._extensions.outgoing_headers())
-            context = current.get()
-            call_id = _call_id(context, reference, method) if method.is_exactly_once else None
-            if context is not None:
-                await self._inherit(context, reference, method, call)
-            if method.is_exactly_once:
-                if call_id is None:
-                    return method.decode_result(await self._send_numbered(reference, method, call))
-                call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
-                headers = None if call.extra is None else call.extra.headers
-                call.extra = Extra(headers, call_id.expires - time.monotonic(), method.digest(arguments, named))
-                call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
-                if reference.idempotency_key is not None:
-                    call.extra.request_digest = method.request_digest(arguments, named)
-                if context is not None:
-                    return method.decode_result(await self._send_nested(context, reference, method, call))
-            elif reference.idempotency_key is not None and not method.is_read:
-                raise InvalidArgument(
-                    f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)"
-                )
-            value = await self.send(reference, method, call)
-            return None if method.is_cast else method.decode_result(value)
-        except QuorateError as error:
-            self._raise(error, reference)
+        elsewhere = asyncio.run_coroutine_threadsafe(self.call(reference, method, arguments, named), self._loop)
+        return await asyncio.wrap_future(elsewhere)
+
+    async def _inherit(self, outgoing: Outgoing, context: Context | None) -> None:
+        """Complete a call that is nested or has an ``idempotency_key``."""
+        reference, method, call = outgoing.reference, outgoing.method, outgoing.call
+        call_id = _call_id(context, reference, method) if method.is_exactly_once else None
+        if context is not None:
+            await self._nest(context, reference, method, call)
+        if call_id is not None:
+            call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
+            headers = None if call.extra is None else call.extra.headers
+            digest = method.digest(outgoing.arguments, outgoing.named)
+            call.extra = Extra(headers, call_id.expires - time.monotonic(), digest)
+            call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
+            if reference.idempotency_key is not None:
+                call.extra.request_digest = method.request_digest(outgoing.arguments, outgoing.named)
+            outgoing.outer = context
+        elif reference.idempotency_key is not None and not method.is_read:
+            raise InvalidArgument(f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)")
+
+    async def _retry(self, outgoing: Outgoing, error: QuorateError) -> None:
+        """Return when a call whose attempt has failed may be routed again. Otherwise raise its error."""
+        if isinstance(error, CallFailed) and error._has_run:
+            raise error
+        if not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
+            # Otherwise earlier attempts have used up the time, and their error names the cause.
+            outgoing.refusal = self._check_retry(outgoing.method, error, outgoing.refusal)
+        outgoing.call = copy.copy(outgoing.call)  # the worker in this process may still use the first one
+        if isinstance(error, MovedTo) and error.claim.epoch > outgoing.owner.epoch:
+            outgoing.successor = error.claim
+        else:
+            outgoing.successor = None
+            await self._wait_for_claim(outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline)
+
+    def _change_name(self) -> None:
+        """Leave the present name to the calls in flight.
+
+        Later calls must not declare a call finished while a part of it may still be running, or its nested calls would
+        be refused as late copies. And too many slow calls would keep keys from dropping the results of later ones.
+        """
+        self._name, self._idempotent_calls = os.urandom(8).hex(), {}
+
+    def _error_of(self, call: Call, answer: Answer) -> QuorateError:
+        """Return the error for an answer that is not a reply."""
+        if isinstance(answer, Failure):
+            return decode_error(answer)
+        if isinstance(answer, QuorateError):
+            return answer
+        return RequestTimeout(f"{call.method}() did not answer within its timeout; it may or may not have happened")
 
     def _raise(self, error: QuorateError, reference: Reference) -> NoReturn:
         """Raise the error of a call, or the declared exception that it carries."""
         add_reference(error, reference)
+        error.__traceback__ = None  # the way of the answer through the framework says nothing
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
         raise error
-
-    async def _send_numbered(self, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
-        """Send an idempotent call that only this process can repeat."""
-        name, number, in_flight = self._name, next(self._numbers), self._idempotent_calls
-        in_flight[number] = None
-        lowest, key = next(iter(in_flight)), (method.component, call.key)
-        call.idempotency_key = (name, number, lowest)
-        # A slow call holds `lowest` back. These two let keys drop the results of later calls nevertheless.
-        of_key = self._calls_by_key.setdefault(key, [])
-        of_key.append(number)
-        call.lowest_of_key = of_key[0]
-        if number - lowest > 2 * len(in_flight):
-            call.extra = call.extra or Extra()
-            call.extra.still_open = tuple(itertools.islice(in_flight, STILL_OPEN_MAX))
-            if number - call.extra.still_open[-1] > 2 * len(in_flight):  # too many are slow: leave them this name
-                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
-        doubts: list[object] = []
-        try:
-            return await self.send(reference, method, call, doubts.append)
-        finally:
-            del in_flight[number]
-            of_key.remove(number)
-            if not of_key:
-                del self._calls_by_key[key]
-            # Later calls must not declare this one finished while a part of it may still be running, or its nested
-            # calls would be refused as late copies. So they use another name.
-            if doubts and name == self._name:
-                self._name, self._idempotent_calls = os.urandom(8).hex(), {}
-
-    async def _send_nested(self, context: Context, reference: Reference, method: Method, call: Call) -> msgspec.Raw:
-        doubts: list[object] = []
-        context.open_calls += 1
-        try:
-            return await self.send(reference, method, call, doubts.append)
-        finally:
-            if not doubts:
-                context.open_calls -= 1
-
-    async def send(
-        self, reference: Reference, method: Method, call: Call, doubt: Callable[[object], None] = lambda cause: None
-    ) -> msgspec.Raw:
-        """Send a call to the owner of its slot within ``call.seconds``, and return the encoded result.
-
-        ``doubt`` is called if an attempt, or a nested call of one, may go on running.
-        """
-        now = time.monotonic()
-        deadline = now + call.seconds
-        refusal: QuorateError | None = None
-        successor: Claim | None = None  # newer than the table
-        while True:
-            claims = self._table.claims.get(method.component)
-            claim = None if claims is None else claims.get(call.slot)
-            owner = claim if successor is None else successor
-            if owner is not None and deadline > now:
-                try:
-                    peer = self._peers.by_worker.get(owner.worker)
-                    if peer is None:
-                        peer = await self._connect(owner.worker, deadline - now)
-                        now = time.monotonic()
-                    if call.extra is not None:
-                        self._check_format(call, owner.worker)
-                    call.epoch, call.seconds, call.sent_at = owner.epoch, deadline - now, now
-                    if method.is_cast:
-                        peer.tell(call)
-                        return msgspec.Raw()
-                    answer: Answer = None
-                    future = peer.ask(call, deadline)
-                    try:
-                        answer = await future
-                    finally:
-                        if answer is None:
-                            peer.forget(call.id)
-                        if getattr(answer, "is_open", True):
-                            doubt(answer)
-                    if type(answer) is Reply:
-                        return answer.value
-                    raise _error_of(call, answer)
-                except QuorateError as error:
-                    if isinstance(error, CallFailed) and error._has_run:
-                        raise
-                    if not (refusal and isinstance(error, Overloaded) and call.seconds < 2 * MOVED_SECONDS):
-                        # Otherwise earlier attempts have used up the time, and their error names the cause.
-                        refusal = self._check_retry(method, error, refusal)
-                    call, successor = copy.copy(call), None  # the worker in this process may still use the first one
-                    if isinstance(error, MovedTo) and error.claim.epoch > owner.epoch:
-                        successor = error.claim
-                        now = time.monotonic()
-                        continue
-            now = await self._wait_for_claim(reference, claim, refusal, deadline)
 
     async def send_once(self, owner: Claim, calls: Sequence[Call]) -> list[msgspec.Raw | QuorateError]:
         """Send calls together to the owner of their slot, and return the encoded result or the error of each.
@@ -267,7 +193,7 @@ class Caller:
                 peer.forget(call.id)
             raise
         return [
-            answer.value if type(answer) is Reply else _error_of(call, answer)
+            answer.value if type(answer) is Reply else self._error_of(call, answer)
             for call, answer in zip(calls, answers, strict=False)
         ]
 
@@ -286,7 +212,7 @@ class Caller:
         peer = self._peers.by_worker.get(claim.worker) or await self._connect(claim.worker)
         peer.tell(msgspec.structs.replace(call, epoch=claim.epoch, sent_at=0.0))
 
-    async def _inherit(self, context: Context, reference: Reference, method: Method, call: Call) -> None:
+    async def _nest(self, context: Context, reference: Reference, method: Method, call: Call) -> None:
         """Give a nested call the deadline and the chain of the running invocation. Raises CallCycle."""
         await _prepare_effect(context, changes_state=not method.is_read)
         if context.deadline is not None and not method.is_stream:
@@ -385,7 +311,7 @@ class Caller:
                 if isinstance(answer, End):
                     return
                 if not isinstance(answer, Reply):
-                    error = _error_of(call, answer)
+                    error = self._error_of(call, answer)
                     if isinstance(error, (Moved, Indeterminate)):
                         # Values have been yielded already, so neither "did not happen" nor "no answer" is true.
                         error = ConnectionLost(
@@ -415,7 +341,7 @@ class Caller:
         extra = Extra(self._extensions.outgoing_headers())
         call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra, signature=method.signature)
         if context is not None:
-            await self._inherit(context, reference, method, call)
+            await self._nest(context, reference, method, call)
         refusal: QuorateError | None = None
         while True:
             claim = self._table.claim(name, slot)
@@ -430,7 +356,7 @@ class Caller:
                             answer = await wait_for(answers.get(), deadline - now)
                         if isinstance(answer, (Reply, End)):
                             return peer, call, answer
-                        raise _no_value(reference, method) if answer is None else _error_of(call, answer)
+                        raise _no_value(reference, method) if answer is None else self._error_of(call, answer)
                     except BaseException:
                         peer.forget(call.id)
                         raise
@@ -508,15 +434,6 @@ def _call_id(context: Context | None, reference: Reference, method: Method) -> C
         return outer.nested(target)
     key = str(reference.idempotency_key).encode(errors="surrogatepass")
     return CallId(fingerprint(target, key), 0, 0, time.monotonic() + method.retention)
-
-
-def _error_of(call: Call, answer: Answer) -> QuorateError:
-    """Return the error for an answer that is not a reply."""
-    if isinstance(answer, Failure):
-        return decode_error(answer)
-    if isinstance(answer, QuorateError):
-        return answer
-    return RequestTimeout(f"{call.method}() did not answer within its timeout; it may or may not have happened")
 
 
 def _no_value(reference: Reference, method: Method) -> RequestTimeout:

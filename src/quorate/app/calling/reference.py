@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
+from quorate.app.core._core import BaseReference
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.methods import Method
-from quorate.app.model.slots import Slot
 from quorate.errors import InvalidArgument, QuorateError
 
 __all__ = ["Calls", "Reference", "add_reference", "reference_class", "target_of"]
@@ -20,20 +20,13 @@ class Calls(Protocol):
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]: ...
 
 
-class Reference:
+class Reference(BaseReference):
     """A component as its callers see it: the methods that are marked, and nothing else."""
 
-    __slots__ = ("caller", "definition", "idempotency_key", "key", "slot", "timeout")
+    __slots__ = ()
 
-    def __init__(
-        self, definition: Definition, caller: Calls, key: bytes, slot: Slot, timeout: float, idempotency_key: str | None
-    ) -> None:
-        self.definition = definition
-        self.caller = caller
-        self.key = key
-        self.slot = slot
-        self.timeout = timeout
-        self.idempotency_key = idempotency_key
+    definition: Definition
+    caller: Calls
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(

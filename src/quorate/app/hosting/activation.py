@@ -1,4 +1,4 @@
-"""An activation: one instance of a component, from ``on_activate`` to ``on_deactivate``."""
+"""An activation: one instance of a component, from ``on_activate`` to ``on_deactivate``, and its failures."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from datetime import datetime
+from types import MappingProxyType
 from typing import Any, Final, final
 
+from quorate.app.core._core import InThisTask
 from quorate.app.hosting import outbox, reminders
 from quorate.app.hosting.facilities import Facilities
-from quorate.app.hosting.invocation import Work
+from quorate.app.hosting.invocation import Invocation, Refused, Work
+from quorate.app.hosting.key_queue import KeyQueue
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.timers import Timer
-from quorate.app.hosting.turns import Turns
 from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.component import Component
+from quorate.app.model.extensions import CallInfo
 from quorate.app.state.view import StateView
 from quorate.client.callbacks import refuse_unfinished
-from quorate.errors import CallFailed, Moved, QuorateError, Rejected, Unreachable
+from quorate.errors import CallFailed, Moved, QuorateError, Rejected, RequestTimeout, Unreachable
 
 __all__ = ["Activation"]
 
@@ -34,7 +37,7 @@ CANCEL_SECONDS: Final = 1.0
 
 
 @final
-class Activation(Turns):
+class Activation(KeyQueue):
     """An active key. ``on_failure`` is called if the key needs a new instance."""
 
     __slots__ = ("__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "owned")
@@ -116,6 +119,75 @@ class Activation(Turns):
     def _fail(self) -> None:
         if self.ending is None:
             self._on_failure(self)
+
+    # Running
+
+    async def run_now(self, hook: Invocation) -> None:
+        """Run a hook with a limit in the current task, while the key is not open."""
+        hook.line = self.facilities.capacity.line(self.state.definition.name, "", "activation")
+        hook.task, hook.started_at = asyncio.current_task(), time.monotonic()
+        self.facilities.deadlines.add(hook.started_at + (hook.limit or 0.0), self._time_out, hook)
+        await InThisTask(self, hook)
+
+    def _describe(self, invocation: Invocation) -> None:
+        if invocation.kind != "hook":
+            headers = MappingProxyType(invocation.headers or {})
+            component = self.state.definition.name
+            info = CallInfo(invocation.kind, component, self.component.key, invocation.name, headers)
+            invocation.observers = self._extensions.observe(info)
+            if self._extensions.middleware:
+                invocation.info = info
+
+    def _explain(self, invocation: Invocation, raised: BaseException, may_repeat: bool) -> QuorateError | None:
+        """Return the error for what an invocation has raised."""
+        if isinstance(raised, Refused):
+            return raised.error
+        if may_repeat and isinstance(raised, QuorateError) and raised in self.state.key.slot.storage.outages:
+            return Unreachable(f"{self}: {invocation.name}() could not read its state: {raised}")  # callers try again
+        if isinstance(raised, asyncio.CancelledError):
+            if invocation.has_written:  # as after an interruption
+                self.state.mark_stale()
+            if invocation.is_answered:
+                return None
+        where = f"{self}: {invocation.name}()"
+        if invocation.name in ("__init__", "on_activate"):
+            where = f"{self} could not be activated: {invocation.name}"
+        has_caller = invocation.kind in ("call", "read", "stream") or invocation.name == "on_activate"
+        return self._extensions.exceptions.capture(raised, where, has_caller=has_caller)
+
+    # Interrupting
+
+    def _time_out(self, invocation: Invocation) -> None:
+        limit = "its caller's deadline" if invocation.limit is None else f"its limit of {invocation.limit:.3g} s"
+        refusal = Rejected(f"{self}: {invocation.name}() ran past {limit}, so its further writes are refused")
+        self._interrupt(invocation, f"it ran past {limit}", refusal)
+
+    def _interrupt(self, invocation: Invocation, reason: str, refusal: QuorateError) -> None:
+        invocation.refusal = refusal
+        if invocation.task is None or invocation.is_answered:
+            return
+        invocation.task.cancel()
+        if invocation.has_written:  # the code that would update the attributes may not run
+            self.state.mark_stale()
+        self.facilities.problems.count("interrupted", self.state.definition, repr(self), invocation.name, reason)
+        text = f"{self}: {invocation.name}() was interrupted, because {reason}; it may have happened"
+        invocation.fail(RequestTimeout(text))
+
+    def interrupt(self, refusal: QuorateError) -> None:
+        """Interrupt what is running, because the slot is gone. ``on_deactivate`` has a limit of its own."""
+        for invocation in list(self._running):
+            if invocation.name != "on_deactivate":
+                self._interrupt(invocation, "its worker gave the slot up", refusal)
+
+    async def drain(self) -> None:
+        """End the streams of a key that is not open, and wait until its other code and its commits have ended."""
+        for stream in list(self._streams):
+            if stream.task is not None:
+                stream.task.cancel()
+            stream.fail(RequestTimeout(f"{self} was deactivated"))
+        while self._running or self._uncommitted:
+            self._idle = asyncio.Event()
+            await self._idle.wait()
 
     # For the component
 

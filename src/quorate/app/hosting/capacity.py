@@ -15,23 +15,17 @@ import time
 from collections import OrderedDict, deque
 from typing import Final, Protocol, final
 
-from quorate.app.hosting.admission import Durations, Flood
-from quorate.app.state.window import Window
+from quorate.app.core._core import THREADS, BaseCapacity, BaseLine, Threads
+from quorate.app.hosting.admission import Flood
 
-__all__ = ["RESUMED_SECONDS_MIN", "THREADS", "TICK_SECONDS", "Capacity", "Line"]
+__all__ = ["Capacity", "Line"]
 
-THREADS: Final = 32
-"""The most plain ``def`` methods of one component that run at a time."""
 SLICE_SECONDS: Final = 0.01
 """For how long invocations start on arrival in one pass of the loop."""
 SERVE_SECONDS: Final = 0.005
 """The part of a pass that the lines share."""
 TICK_SECONDS: Final = 0.002
 """Noticing the end of a pass costs a system call, so the worker looks for it only after this much work."""
-AHEAD_SECONDS: Final = 0.05
-"""How much of the loop's future time the started invocations of one method may claim."""
-RESUMED_SECONDS_MIN: Final = 0.0005
-"""A method that needs less after its first wait claims none."""
 PACE_STARTS: Final = 32
 PACE_PERIODS: Final = 3
 """The pace of a line is the best of this many periods, so that one slow call does not predict a long wait."""
@@ -40,57 +34,25 @@ PACE_PERIODS: Final = 3
 class Key(Protocol):
     """What a line needs of :class:`KeyQueue`."""
 
-    def take_turn(self, line: Line) -> None: ...
+    def take_turn(self, line: BaseLine) -> None: ...
 
 
 @final
-class Threads:
-    """The threads of one component."""
-
-    __slots__ = ("busy",)
-
-    def __init__(self) -> None:
-        self.busy = 0
-
-
-@final
-class Line:
+class Line(BaseLine):
     """The keys that wait for the worker with an invocation of one method, and what is known about that method."""
 
-    __slots__ = (
-        "_free_at", "_paces", "_period_began", "_starts", "calls", "capacity", "durations", "flood", "is_limited",
-        "keys", "pace", "store", "threads",
-    )  # fmt: skip
+    __slots__ = ("_paces", "_period_began", "_starts", "calls", "flood")
+
+    capacity: Capacity
+    keys: OrderedDict[Key, int]
 
     def __init__(self, capacity: Capacity, threads: Threads | None) -> None:
-        self.capacity = capacity
-        self.threads = threads
-        self.store: Window | None = None
-        """Set once an invocation of the method has written."""
-        self.is_limited = threads is not None
-        """Whether a start needs more than time in the current pass."""
-        self.durations = Durations()
+        super().__init__(capacity, threads)
         self.flood = Flood()
-        self.keys: OrderedDict[Key, int] = OrderedDict()
-        """With the number of invocations that wait for each."""
         self.calls = 0
-        self.pace = 0.0
-        """The seconds between two turns while keys are waiting; 0 until that is known."""
         self._paces: deque[float] = deque(maxlen=PACE_PERIODS)
         self._starts = 0
-        self._period_began = self._free_at = 0.0
-
-    def has_room(self) -> bool:
-        """Return whether the threads, the store and the loop's future time allow another start."""
-        if self.threads is not None and self.threads.busy >= THREADS:
-            return False
-        if self.store is not None and self.store.requests >= self.store.size:
-            self.store.on_room = self.capacity.wake
-            return False
-        if self._free_at and (early := self._free_at - AHEAD_SECONDS - time.monotonic()) > 0:
-            self.capacity.wake_after(early)
-            return False
-        return True
+        self._period_began = 0.0
 
     @property
     def bottleneck(self) -> str:
@@ -100,16 +62,6 @@ class Line:
         if self.store is not None and 2 * self.store.requests >= self.store.size:
             return f"the store has not answered {self.store.requests} requests of its worker yet; try again later"
         return "its worker does not keep up; try again later, or start more workers"
-
-    def claim_loop(self, now: float, seconds: float) -> None:
-        """Reserve the time that an invocation will need in the loop after its first wait."""
-        self._free_at, self.is_limited = max(self._free_at, now) + seconds, True
-
-    def return_loop(self, seconds: float) -> None:
-        """Give back reserved time that an invocation has not needed."""
-        self._free_at -= seconds
-        if self.keys:
-            self.capacity.wake()
 
     def expected_wait(self, ahead: int) -> float:
         """Return the seconds until the turn of an invocation that has ``ahead`` others of its key before it."""
@@ -142,14 +94,11 @@ class Line:
 
 
 @final
-class Capacity:
+class Capacity(BaseCapacity):
     """The lines of one worker."""
 
     def __init__(self) -> None:
-        self.spent = 0.0
-        """The seconds for which invocations have started since the last tick."""
-        self.is_full = False
-        """Whether the slice of this pass is used up."""
+        self.tick_seconds = TICK_SECONDS
         self._loop = asyncio.get_running_loop()
         self._lines: dict[tuple[str, str, str], Line] = {}
         self._threads: dict[str, Threads] = {}

@@ -26,6 +26,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
 from typing import Final, Literal, TypeAlias, final
 
+from quorate.app.core._core import Window
 from quorate.app.hosting.agenda import Agenda
 from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
 from quorate.app.hosting.facilities import Facilities
@@ -38,7 +39,6 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.sweeps import sweep
-from quorate.app.state.window import Window
 from quorate.errors import CallFailed, Overloaded, QuorateError, Rejected
 
 __all__ = ["Courier"]

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Awaitable
 from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import Deadlines, TooLarge
 from quorate.app.hosting.capacity import Line
-from quorate.app.hosting.incoming import Idempotent
+from quorate.app.hosting.incoming import Incoming
 from quorate.app.hosting.trials import Trials, next_step, worker_lost
 from quorate.app.model.component import Component
+from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.state.changes import Changes
-from quorate.app.state.key import KeyState, TooLarge
+from quorate.app.state.key import KeyState
 from quorate.app.state.messages import PAIR_BYTES, Receipt, sequence_of
 from quorate.app.state.receipts import add_receipt, is_in_outbox, sweep_of
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
-from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.wire import Call, SendAnswer
 from quorate.errors import CallFailed, Moved, QuorateError
 
@@ -32,7 +34,7 @@ ANSWER_SECONDS: Final = 2.0
 
 
 @final
-class Delivery(Idempotent):
+class Delivery(Incoming):
     """A message from an outbox. Its result says whether it was skipped.
 
     The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
@@ -59,17 +61,16 @@ class Delivery(Idempotent):
         self._turn_holders = 0
         """A suspect has the worker to itself until it is answered, and its code has ended or was interrupted."""
 
-    async def run(self, component: Component[Any], state: StateView) -> Any:
-        """See :class:`Invocation`."""
+    def _clean_up(self, state: StateView, has_failed: bool) -> Awaitable[None] | None:
+        if has_failed and self._is_alone and self._trials.is_alive():  # the worker has survived the attempt
+            return self._remove_mark(state.key)
+        self._release_turn()
+        return None
+
+    async def _remove_mark(self, key: KeyState) -> None:
         try:
-            return await super().run(component, state)
-        except GeneratorExit:
-            raise
-        except BaseException:
-            if self._is_alone and self._trials.is_alive():  # the worker has survived the attempt
-                with contextlib.suppress(QuorateError):
-                    await self._mark(state.key, state.key.slot.epoch, 0)
-            raise
+            with contextlib.suppress(QuorateError):
+                await self._mark(key, key.slot.epoch, 0)
         finally:
             self._release_turn()
 
@@ -150,13 +151,12 @@ class Delivery(Idempotent):
         if sender is not None and (self._last.sender is None or key.releases != self._releases):
             changes.add(sweep_of(key, self._pair))
 
-    async def _run_method(self, component: Component[Any], state: StateView) -> None:
-        if not self._is_skipped:
-            await super()._run_method(component, state)
+    def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        return resolve(None) if self._is_skipped else super()._run_method(component, state)
 
     def _encode(self, result: Any) -> bytes:
         return msgspec.msgpack.encode(self._is_skipped)
 
-    async def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
+    def _record(self, state: StateView, changes: Changes, result: bytes) -> None:
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
         self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch)

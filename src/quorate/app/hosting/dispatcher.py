@@ -5,71 +5,61 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from typing import Final, final
+from collections.abc import Callable
+from typing import Final, NamedTuple, final
 
+from quorate.app.core._core import BaseDispatcher
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.incoming import Incoming, Stream
+from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.topics import Topics
 from quorate.app.hosting.watchdog import Watchdog
+from quorate.app.transport.connection import Connection
 from quorate.app.transport.failures import encode_error
-from quorate.app.transport.wire import (
-    Call,
-    Cancel,
-    Connection,
-    Credit,
-    End,
-    HandOver,
-    Message,
-    Publish,
-    Reply,
-    SendAnswer,
-)
-from quorate.errors import LimitExceeded, QuorateError, RequestTimeout
+from quorate.app.transport.wire import Call, Cancel, Credit, End, HandOver, Message, Publish, SendAnswer
+from quorate.errors import QuorateError, RequestTimeout
 
-__all__ = ["Dispatcher", "RemoteDispatcher"]
+__all__ = ["Dispatcher", "Recipients", "RemoteDispatcher"]
 
-LATE_SECONDS: Final = 0.05
-"""A call that has spent longer in buffers has not found a worker that keeps up."""
 QUIET_SECONDS: Final = 0.1
 DRIFT: Final = 0.001
 """How much faster the clock of a worker may run than that of a caller."""
 
 
-class Dispatcher:
+class Recipients(NamedTuple):
+    """The parts of a worker that receive messages."""
+
+    host: Host
+    topics: Topics
+    administer: Callable[[Call, SendAnswer], None]
+    take_over: Callable[[HandOver, SendAnswer], None]
+
+
+class Dispatcher(BaseDispatcher):
     """Serves one caller. For the caller in this process, it takes the place of a connection."""
 
-    def __init__(self, host: Host, topics: Topics, answer: SendAnswer) -> None:
-        self._host = host
-        self._topics = topics
-        self._answer = answer
-        self._calls: dict[int, Incoming] = {}
-        self.open = True
+    _host: Host
+    _calls: dict[int, Incoming]
 
-    def send(self, message: Message, *, now: bool = True) -> None:
-        """Start a call, or update a running one. Raises an error only if the call was not started."""
-        if type(message) is Call:
-            incoming = self._host.receive(message, self._answered)
-            if message.id and incoming is not None and not incoming.is_answered:
-                self._calls[message.id] = incoming
+    def __init__(self, recipients: Recipients, answer: SendAnswer, connection: Connection | None = None) -> None:
+        super().__init__(recipients.host, answer, connection)
+        self._recipients = recipients
+
+    def _handle(self, message: Message) -> None:
+        """Handle a message that is not a call of a component."""
+        if isinstance(message, Call):
+            if message.method != ADMIN:
+                raise self._host.unknown_error(message)
+            self._recipients.administer(message, self._answered)
         elif isinstance(message, Publish):
-            self._topics.receive(message)
+            self._recipients.topics.receive(message)
             self._answer(End(message.id))
         elif isinstance(message, HandOver):
-            self._host.take_over(message, self._answer)
+            self._recipients.take_over(message, self._answer)
         elif isinstance(message, Cancel) and message.id in self._calls:
             self._calls[message.id].abandon()
         elif isinstance(message, Credit) and isinstance(stream := self._calls.get(message.id), Stream):
             stream.add_credit(message.values)
-
-    def _answered(self, message: Message) -> None:
-        incoming = self._calls.get(message.id)
-        if incoming is not None and not (incoming.is_stream and type(message) is Reply):
-            del self._calls[message.id]
-        try:
-            if self.open:
-                self._answer(message)
-        except LimitExceeded as error:
-            self._answer(encode_error(message.id, LimitExceeded(f"{error}. The method has run")))
 
     def leave(self) -> None:
         """Answer the calls whose code or commit outlasts the worker."""
@@ -95,46 +85,28 @@ class RemoteDispatcher(Dispatcher):
     another call takes longer is time that it has spent in buffers. That time counts against its deadline.
     """
 
-    def __init__(self, host: Host, topics: Topics, watchdog: Watchdog, connection: Connection) -> None:
-        super().__init__(host, topics, connection.send)
+    _connection: Connection
+
+    def __init__(self, recipients: Recipients, watchdog: Watchdog, connection: Connection) -> None:
+        super().__init__(recipients, connection.send, connection)
         self._watchdog = watchdog
-        self._connection = connection
-        self._held: list[Message] = []
         self._offset = math.inf
         self._heard_at = 0.0
         connection.on_room = self._resume
 
     def receive(self, messages: list[Message]) -> None:
         """Handle messages of the peer."""
-        connection, held, host, now = self._connection, self._held, self._host, time.monotonic()
+        now = time.monotonic()
         quiet, self._heard_at = now - self._heard_at, now
         if quiet > QUIET_SECONDS and not self._watchdog.has_stalled(now):
             self._offset = math.inf  # nothing has waited here, and the caller's clock may have stood still
-        offset, late_before, answered = self._offset + quiet * DRIFT, now - LATE_SECONDS, self._answered
-        for message in messages:
-            if held or connection.is_congested or (not message.id and self._must_wait(message)):
-                if not held:
-                    connection.set_reading(False)
-                held.append(message)
-                continue
-            try:
-                if type(message) is not Call:
-                    self.send(message)
-                    continue
-                arrived_at = message.sent_at + offset
-                if not message.sent_at:
-                    arrived_at = now
-                elif arrived_at >= now:
-                    arrived_at, offset = now, now - message.sent_at
-                incoming = host.receive(message, answered, arrived_at, True, arrived_at < late_before)
-                if incoming is not None and not incoming.is_answered and message.id:
-                    self._calls[message.id] = incoming
-            except QuorateError as error:
-                if message.id:
-                    connection.send(encode_error(message.id, error))
-                elif isinstance(message, Call):
-                    host.cast_not_run(message, error)
-        self._offset = offset
+        self._offset = self._receive(messages, now, self._offset + quiet * DRIFT)
+
+    def _refuse(self, message: Message, error: QuorateError) -> None:
+        if message.id:
+            self._connection.send(encode_error(message.id, error))
+        elif isinstance(message, Call):
+            self._host.cast_not_run(message, error)
 
     def _must_wait(self, message: Message) -> bool:
         """Return whether a cast waits for the next pass of the loop. Nobody would send it again if it was refused."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from quorate.app.core._core import Deadlines
 from quorate.app.hosting.capacity import Capacity
 from quorate.app.hosting.problems import Problems
 from quorate.app.hosting.tasks import Tasks
 from quorate.app.model.context import Runtime
-from quorate.app.transport.deadlines import Deadlines
 
 __all__ = ["Facilities"]
 

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 import msgspec
 
 from quorate.aio import Client
+from quorate.app.core._core import slot_of
 from quorate.app.hosting.requests import ParseQuery
 from quorate.app.model.search import (
     PAGE_ROWS,
@@ -29,7 +30,6 @@ from quorate.app.model.search import (
     SearchRequest,
     index_prefix,
 )
-from quorate.app.model.slots import slot_of
 from quorate.app.model.terms import END, FAMILIES, encode_part, parse_part
 from quorate.app.placement.builds import Builds, lacking, read_builds, write_builds
 from quorate.app.placement.table import Table

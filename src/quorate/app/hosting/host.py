@@ -1,7 +1,6 @@
 """The slots that this worker owns, and the activations in them.
 
-A call is served only if three conditions hold: this worker owns the slot with the epoch that the caller has seen, the
-slot is not being handed over, and the worker's session is certainly alive by the local clock.
+``core/dispatching.pxi`` passes a call to its activation. This file serves the calls that find none, or no settled slot.
 
 Keys of sharded components are activated by their first call and deactivated when they are idle. Singletons and daemons
 are active as long as this worker owns their slot.
@@ -21,28 +20,29 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core._core import FLOOD_SHARE, BaseHost
 from quorate.app.hosting import reminders
 from quorate.app.hosting.activation import CANCEL_SECONDS, DEACTIVATE_SECONDS, Activation
-from quorate.app.hosting.admission import FLOOD_SHARE
+from quorate.app.hosting.capacity import Line
 from quorate.app.hosting.chores import Chore, Done, Verdict
 from quorate.app.hosting.courier import Courier
 from quorate.app.hosting.delivery import Delivery
 from quorate.app.hosting.facilities import Facilities
-from quorate.app.hosting.incoming import Cast, Idempotent, Incoming, Stream, Transaction
+from quorate.app.hosting.incoming import Cast, Incoming, Stream
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.hosting.outbox import Outbox
 from quorate.app.hosting.owned import OwnedSlot
-from quorate.app.hosting.requests import ADMIN
 from quorate.app.hosting.standalone import run_standalone
 from quorate.app.hosting.step_calls import STEP, StepCall
 from quorate.app.hosting.trials import Trials
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
+from quorate.app.model.methods import Method
 from quorate.app.model.slots import Claim, SlotId
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.key import Storage
 from quorate.app.transport.failures import MovedTo
-from quorate.app.transport.wire import Call, End, HandOver, SendAnswer
+from quorate.app.transport.wire import Call, SendAnswer
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["Host"]
@@ -69,8 +69,10 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
-class Host:
+class Host(BaseHost):
     """Serves the calls for the slots in ``owned``."""
+
+    owned: dict[SlotId, OwnedSlot]
 
     def __init__(
         self,
@@ -81,15 +83,17 @@ class Host:
         caller: Caller,
         provide: Callable[[Definition, Component[Any]], None],
     ) -> None:
-        self.owned: Final[dict[SlotId, OwnedSlot]] = {}
-        self.is_alive: Callable[[], bool] = lambda: False
-        """Whether the worker's session is certainly alive."""
-        self.take_over: Callable[[HandOver, SendAnswer], None] = lambda message, answer: answer(End(message.id))
-        """Claims slots that another worker hands over; see :class:`Membership`."""
-        self.on_slot_changed: Callable[[SlotId], None] = lambda slot_id: None
-        """Called when a slot was taken or given up."""
-        self.administer: Callable[[Call, SendAnswer], object] | None = None
-        """Serves the request of an operator; see :class:`Maintenance`."""
+        methods = {
+            method.path: (
+                method,
+                facilities.capacity.line(name, method.name, "call", uses_thread=method.uses_thread),
+                facilities.problems.outcomes[name],
+            )
+            for name, definition in definitions.items()
+            for method in definition.methods.values()
+        }
+        super().__init__(methods, Incoming)
+        self._slot_listeners: list[Callable[[SlotId], None]] = []
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""
         self._lost: dict[SlotId, tuple[int, Claim | None]] = {}
@@ -100,21 +104,12 @@ class Host:
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
         self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
         self.courier: Final = Courier(facilities, watcher, storage.window, self.outbox, self._remind)
-        self.trials: Final = Trials(lambda: self.is_alive())
+        self.trials: Final = Trials(self.is_alive)
         self._table = watcher.table
         self._storage = storage
         self._caller = caller
         self._provide = provide
         self._definitions = definitions
-        self._methods = {
-            method.path: (
-                method,
-                facilities.capacity.line(name, method.name, "call", uses_thread=method.uses_thread),
-                facilities.problems.outcomes[name],
-            )
-            for name, definition in definitions.items()
-            for method in definition.methods.values()
-        }
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """Deactivations and repairs under way. A key waits for its own, also if its slot was lost and has come back."""
         self._forwarding: set[asyncio.Task[None]] = set()
@@ -126,46 +121,24 @@ class Host:
 
     # Calls
 
-    def receive(
-        self, call: Call, answer: SendAnswer, arrived_at: float = 0.0, eager: bool = False, is_late: bool = False
-    ) -> Incoming | None:
-        """Serve a call. Raises an error only if the call was not started.
+    def unknown_error(self, call: Call) -> Unsupported:
+        """Return the answer to a call of a method that this worker does not have."""
+        definition = self._definitions.get(call.method.partition(".")[0])
+        known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
+        return Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
 
-        ``eager``: see :meth:`Turns.receive`. ``is_late``: the call has waited in buffers since ``arrived_at``.
-        """
-        served = self._methods.get(call.method)
-        if served is None:
-            if call.method == ADMIN and self.administer is not None:
-                self.administer(call, answer)
-                return None
-            definition = self._definitions.get(call.method.partition(".")[0])
-            known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
-            raise Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
-        method, line, outcomes = served
-        arrived_at = arrived_at or time.monotonic()
+    def _new_invocation(
+        self, call: Call, method: Method, line: Line, answer: SendAnswer, arrived_at: float
+    ) -> Incoming:
+        """Return the invocation of a cast, a stream or a message."""
         if not call.id:
-            incoming: Incoming = Cast(call, method, line, self.cast_not_run, arrived_at)
-        elif call.idempotency_key is None:
-            kind = Stream if method.is_stream else Transaction if method.is_exactly_once else Incoming
-            incoming = kind(call, method, line, answer, arrived_at)
-        elif call.extra is None or not call.extra.message:
-            incoming = Idempotent(call, method, line, answer, arrived_at)
-        else:
-            line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
-            if call.extra.message == STEP:
-                incoming = StepCall(call, method, line, answer, arrived_at, self.trials, self._table)
-            else:
-                incoming = Delivery(call, method, line, answer, arrived_at, self.trials, self.facilities.deadlines)
-        if is_late:
-            incoming.is_late = True
-        incoming.outcomes = outcomes
-        outcomes.total += 1
-        try:
-            self._serve(incoming, eager)
-        except Overloaded as error:
-            outcomes.add_error(error)
-            raise
-        return incoming
+            return Cast(call, method, line, self.cast_not_run, arrived_at)
+        if call.idempotency_key is None or call.extra is None or not call.extra.message:
+            return (Stream if method.is_stream else Incoming)(call, method, line, answer, arrived_at)
+        line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
+        if call.extra.message == STEP:
+            return StepCall(call, method, line, answer, arrived_at, self.trials, self._table)
+        return Delivery(call, method, line, answer, arrived_at, self.trials, self.facilities.deadlines)
 
     def is_crowded(self, call: Call) -> bool:
         """Return whether many invocations of a call's key wait for the next pass of the event loop."""
@@ -173,30 +146,27 @@ class Host:
         activation = None if owned is None else owned.activations.get(call.key)
         return activation is not None and bool(activation.is_crowded)
 
-    def _serve(self, incoming: Incoming, eager: bool = False) -> None:
+    def _hold_back(self, owned: OwnedSlot | None, incoming: Incoming) -> bool:
+        """Refuse or park a call for a slot that is not settled here. Return False if it is served nevertheless."""
         call = incoming.call
-        name = incoming.method.component
-        slot_id = (name, call.slot)
-        owned = self.owned.get(slot_id)
+        slot_id = (incoming.method.component, call.slot)
         if not self.is_alive() or (owned is not None and owned.epoch > call.epoch):
             raise self.moved_error(incoming)
-        if owned is None or owned.epoch < call.epoch:
+        if owned is None or owned.epoch < call.epoch:  # unless it is lost, the caller has seen the claim first
             if call.epoch <= self._lost.get(slot_id, (0, None))[0]:
                 raise self.moved_error(incoming)
-            self._park(slot_id, incoming)  # the caller has seen the claim before this worker did
-            return
-        if owned.closing and len(call.chain) < owned.nested_from:
-            if not owned.is_moving:
-                raise self.moved_error(incoming)
-            self._park(slot_id, incoming)
-            return
-        activation = owned.activations.get(call.key)
-        if activation is None:
-            if owned.is_adopted:
-                raise self.moved_error(incoming)
-            self._check_line(owned, incoming)
-            activation = self._activate(owned, call.key)
-        activation.receive(incoming, eager)
+        elif not owned.closing or len(call.chain) >= owned.nested_from:
+            return False
+        elif not owned.is_moving:
+            raise self.moved_error(incoming)
+        self._park(slot_id, incoming)
+        return True
+
+    def _activate_for(self, owned: OwnedSlot, incoming: Incoming) -> Activation:
+        if owned.is_adopted:
+            raise self.moved_error(incoming)
+        self._check_line(owned, incoming)
+        return self._activate(owned, incoming.call.key)
 
     def _check_line(self, owned: OwnedSlot, incoming: Incoming) -> None:
         """Refuse a call for which the worker has no time before its key is activated for nothing."""
@@ -448,12 +418,20 @@ class Host:
 
     # Slots
 
+    def listen(self, listener: Callable[[SlotId], None]) -> None:
+        """Call a function whenever a slot was taken or given up."""
+        self._slot_listeners.append(listener)
+
+    def _announce(self, slot_id: SlotId) -> None:
+        for listener in self._slot_listeners:
+            listener(slot_id)
+
     def own(self, slot_id: SlotId, epoch: int) -> None:
         """Take over a slot that this worker has claimed."""
         definition = self._definitions[slot_id[0]]
         owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self._storage, self.courier.written)
         owned.is_adopted = slot_id in self.orphans
-        self.on_slot_changed(slot_id)
+        self._announce(slot_id)
         definition.extensions.count("slot_taken", definition.name)
         if definition.state == "store" or reminders.has_reminders(definition):
             self.courier.agenda.own(owned)
@@ -517,7 +495,7 @@ class Host:
         """Give up a slot whose claim is gone. Its callers get Moved, with the next claim if it is known."""
         if self.owned.get(owned.slot_id) is owned:
             del self.owned[owned.slot_id]
-            self.on_slot_changed(owned.slot_id)
+            self._announce(owned.slot_id)
             self._lost[owned.slot_id] = (owned.epoch, successor)
             self.facilities.problems.disown(owned.slot_id)
             owned.definition.extensions.count("slot_moved" if owned.is_moving else "slot_lost", owned.definition.name)

@@ -193,7 +193,7 @@ async def _settle(state: KeyState) -> None:
     """Wait until the commits of a key so far are stored, or can no longer be."""
     with contextlib.closing(state.slot.open(state.address.key, state.shown)) as current:
         if current.queue:
-            await asyncio.gather(current.queue[-1].watch(), return_exceptions=True)
+            await asyncio.gather(current.queue[-1].wait(), return_exceptions=True)
         with contextlib.suppress(InvalidArgument):  # the scan reports it
             await current.load()
 

@@ -15,11 +15,11 @@ import time
 from collections.abc import Iterable
 from typing import Final, final
 
+from quorate.app.core._core import slot_of
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.model.clock import Alarm
 from quorate.app.model.definition import Definition
-from quorate.app.model.slots import slot_of
 from quorate.app.placement.table import NEWEST_FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.expiry import LATENESS_SECONDS_MAX, lateness

@@ -1,4 +1,4 @@
-"""Where the invocations of one instance wait, and which of them are refused.
+"""Which of the invocations that wait for an instance are refused. ``core/turns.pxi`` starts the others.
 
 An invocation waits first for its key, and then in a line of ``capacity.py`` for the worker. A call that cannot finish
 in time does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.
@@ -11,7 +11,8 @@ import math
 import time
 from typing import Any, Final
 
-from quorate.app.hosting.admission import FLOOD_SHARE, Flood
+from quorate.app.core._core import FLOOD_SHARE, QUEUE_MAX, BaseActivation
+from quorate.app.hosting.admission import Flood
 from quorate.app.hosting.capacity import Line
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.invocation import Invocation
@@ -20,64 +21,39 @@ from quorate.app.model.context import MAYBE
 from quorate.app.state.view import StateView
 from quorate.errors import CallCycle, Overloaded, RequestTimeout
 
-__all__ = ["MESSAGE_CREDIT_SECONDS", "MESSAGE_SHARE", "QUEUE_MAX", "KeyQueue"]
+__all__ = ["KeyQueue"]
 
-QUEUE_MAX: Final = 1000
-"""A key takes no cast while this many invocations wait for it. The same bounds its messages and uncommitted calls."""
 CALLS_MAX: Final = 10_000
-"""A key takes no call while this many invocations wait for it."""
+"""A key takes no call while this many invocations wait for it. For casts and messages, the limit is QUEUE_MAX."""
 MARGIN_SECONDS: Final = 0.05
 MARGIN_SHARE: Final = 0.1
 """The answer needs time to reach the caller. The smaller of these two is kept free for that."""
 REVIEW_SECONDS: Final = 0.1
 LONG_QUEUE: Final = 8
 """A queue of more than this many calls is checked at that interval, because estimates change."""
-MESSAGE_SHARE: Final = 0.25
-MESSAGE_CREDIT_SECONDS: Final = 0.1
-"""While calls wait, messages get this part of the time that the calls take, and may save up this much."""
-MESSAGE_WAIT_SECONDS: Final = 1.0
-"""After this wait, a message that is owed its share overtakes earlier calls."""
 
 
-class KeyQueue:
-    """The invocations that wait for one instance. :class:`Turns` runs them."""
+class KeyQueue(BaseActivation):
+    """The invocations that wait for one instance."""
 
-    __slots__ = (
-        "_chain", "_extensions", "_flood", "_idle", "_line", "_longest", "_message_debt", "_queued_seconds",
-        "_review_at", "_running", "_streams", "_thread_waiter", "_timer", "_uncommitted", "component", "facilities",
-        "is_open", "messages", "state", "used_at", "waiting",
-    )  # fmt: skip
+    __slots__ = ("_extensions", "_flood", "_thread_waiter", "_timer")
+
+    facilities: Facilities
+    component: Component[Any]
+    state: StateView
+    waiting: list[Invocation]
+    messages: list[Invocation] | None
+    _running: list[Invocation]
+    _streams: dict[Invocation, None]
+    _line: Line | None
 
     def __init__(self, facilities: Facilities, component: Component[Any], state: StateView) -> None:
-        self.facilities = facilities
-        self.component = component
-        self.state = state
-        self.is_open = False
-        """Whether waiting invocations may start."""
-        self.used_at = time.monotonic()
-        self.waiting: list[Invocation] = []  # there are many instances, and an empty list is smaller than a deque
-        self.messages: list[Invocation] | None = None
-        """Those that wait. Calls overtake them once they have had their share."""
-        self._message_debt = 0.0
-        self._line: Line | None = None
-        """The line in which this key waits for the worker."""
+        super().__init__(facilities, component, state)
         self._thread_waiter: Invocation | None = None
         """The last invocation for which a thread of this component may be waiting."""
-        self._queued_seconds = 0.0
-        """How long the waiting invocations are expected to keep the key busy."""
-        self._longest = 0.0
-        """The longest recent invocation. It caps the estimates of methods, which may stem from other, slower keys."""
         self._flood: Flood | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._review_at = math.inf
-        self._running: list[Invocation] = []
-        self._streams: dict[Invocation, None] = {}
-        self._uncommitted = 0
-        self._idle: asyncio.Event | None = None
-        self._chain = (state.key.shown,)
         self._extensions = state.definition.extensions
-        if facilities.used is not None:
-            facilities.used[self] = None
 
     def __repr__(self) -> str:
         return self._chain[0]
@@ -103,41 +79,6 @@ class KeyQueue:
     def running(self) -> list[Invocation]:
         """Return the calls, reads, reminders and timers that are running."""
         return [invocation for invocation in self._running if invocation.kind != "hook"]
-
-    def receive(self, invocation: Invocation, eager: bool = False) -> None:
-        """Run an invocation in its turn. With ``eager`` that may be at once, so no task may be running.
-
-        Raises Overloaded if it cannot finish in time, or if too many wait.
-        """
-        if self.facilities.used is not None:
-            self.facilities.used[self] = None
-        line = invocation.line
-        is_prompt = (
-            self.is_open
-            and not (self._running or self.waiting or self.messages or invocation.is_late)
-            and not (line.keys or line.capacity.is_full or (line.is_limited and not line.has_room()))
-            and (not self._uncommitted or self._may_start(invocation))
-        )
-        if is_prompt and eager:
-            self._start(invocation)
-            return
-        invocation.is_prompt, invocation.busy_seconds, queue = is_prompt, 0.0, self.waiting
-        if not is_prompt and not (
-            line.durations.negligible  # the usual case on a hot key, for which there is nothing to estimate
-            and not (line.pace or self._queued_seconds)
-            and len(queue) < QUEUE_MAX
-            and self._review_at <= invocation.arrived_at + invocation.timeout * FLOOD_SHARE
-        ):
-            self._admit(invocation)
-        if invocation.kind == "message":
-            queue = self.messages = self.messages or []
-        queue.append(invocation)
-        if invocation.chain:
-            self._note_chain(invocation)
-        if self._line is not None:
-            self._line.join(self, len(self.waiting))
-        elif len(queue) == 1:
-            self.wake()
 
     def _note_chain(self, invocation: Invocation) -> None:
         """Prevent two ways in which a nested call could wait for its own caller."""
@@ -288,39 +229,6 @@ class KeyQueue:
         self._queued_seconds, self._timer, self._review_at = 0.0, None, math.inf
         return [invocation for invocation in waiting if self._is_wanted(invocation, now)]
 
-    def wake(self) -> None:
-        """Go on with whatever has waited for the key."""
-        if (self.waiting or self.messages) and self.is_open:
-            self.facilities.tasks.loop.call_soon(self._start_waiting)
-        if self._idle is not None:
-            self._idle.set()
-
-    def _start_waiting(self) -> None:
-        # The slice ends this loop, also for a key that keeps casting to itself.
-        while self._line is None and (self.waiting or self.messages) and (queue := self._next_queue()):
-            invocation = queue[0]
-            line = invocation.line
-            must_wait = line.keys or line.capacity.is_full or (line.is_limited and not line.has_room())
-            if must_wait and not self._is_awaited_by_thread(line):
-                self._join_line(invocation)
-            elif self._pop(queue):
-                self._start(invocation)
-
-    def take_turn(self, line: Line) -> None:
-        """Start the invocation for which this key has waited in a line."""
-        queue = self._next_queue()
-        invocation = queue[0] if queue else None
-        may_start = queue is not None and queue[0].line is line and self._pop(queue)
-        self._leave_line()
-        if may_start and invocation is not None:
-            line.count_turn(time.monotonic())
-            self._start(invocation)
-        if queue := self._next_queue():
-            if self._is_awaited_by_thread(queue[0].line):
-                self.wake()
-            else:
-                self._join_line(queue[0])
-
     def _is_awaited_by_thread(self, line: Line) -> bool:
         if self._thread_waiter is not None and self._thread_waiter.is_answered:
             self._thread_waiter = None
@@ -339,36 +247,9 @@ class KeyQueue:
             self._line.leave(self)
             self._line = None
 
-    def _next_queue(self) -> list[Invocation] | None:
-        """Return the queue whose first invocation is next, if the key is ready for it."""
-        queue = self.waiting
-        if self.messages:
-            arrived_at = self.messages[0].arrived_at
-            is_next = not queue or arrived_at <= max(queue[0].arrived_at, self.used_at - MESSAGE_WAIT_SECONDS)
-            if is_next and (not queue or self._message_debt <= 0):
-                queue = self.messages
-        if not (queue and self.is_open):
-            return None
-        return queue if not (self._running or self._uncommitted) or self._may_start(queue[0]) else None
-
-    def _pop(self, queue: list[Invocation]) -> bool:
-        """Remove the first invocation of a queue, and return whether it should start. Otherwise it is answered."""
-        invocation, now = queue[0], time.monotonic()
-        # How much of its timeout it will have used when it ends.
-        needed = now + invocation.line.durations.total - invocation.start_by + invocation.timeout
-        if needed > invocation.timeout * FLOOD_SHARE:  # otherwise no rule can refuse it
-            is_estimated = invocation.timeout and invocation.start_by and not invocation.is_prompt
-            if is_estimated and now > self._latest_start(invocation, now):
-                invocation.fail(self._overloaded(invocation, now))
-            self._is_wanted(invocation, now)
-        del queue[0]
-        if self._queued_seconds:
-            self._queued_seconds = self._queued_seconds - invocation.busy_seconds if self.waiting else 0.0
-        return not invocation.is_answered
-
-    def _may_start(self, invocation: Invocation) -> bool:
-        """Return whether the running invocations and the pending commits allow this one to start."""
-        raise NotImplementedError
-
-    def _start(self, invocation: Invocation) -> None:
-        raise NotImplementedError
+    def _check_turn(self, invocation: Invocation, now: float) -> None:
+        """Refuse an invocation whose turn has come too late."""
+        is_estimated = invocation.timeout and invocation.start_by and not invocation.is_prompt
+        if is_estimated and now > self._latest_start(invocation, now):
+            invocation.fail(self._overloaded(invocation, now))
+        self._is_wanted(invocation, now)

@@ -74,7 +74,10 @@ class Maintenance:
         self._store = store
         self._vitals = vitals
         self._meter = Meter(host.facilities.runtime)
-        host.administer = lambda call, answer: host.facilities.tasks.start(self._answer(call, answer))
+
+    def receive(self, call: Call, answer: SendAnswer) -> None:
+        """Serve a request in the background."""
+        self._host.facilities.tasks.start(self._answer(call, answer))
 
     def close(self) -> None:
         """Stop measuring."""

@@ -15,12 +15,13 @@ import msgspec
 
 from quorate.app.hosting.capacity import Line
 from quorate.app.hosting.delivery import ANSWER_SECONDS, MESSAGE_SECONDS
-from quorate.app.hosting.incoming import Idempotent
+from quorate.app.hosting.incoming import Incoming
 from quorate.app.hosting.invocation import Refused
 from quorate.app.hosting.reminders import begin_trial
 from quorate.app.hosting.trials import Trials, worker_lost
+from quorate.app.model.call_id import fingerprint
 from quorate.app.model.component import Component
-from quorate.app.model.context import fingerprint
+from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Entry
@@ -52,7 +53,7 @@ def verdict_of(answer: bytes) -> tuple[int, bytes]:
 
 
 @final
-class StepCall(Idempotent):
+class StepCall(Incoming):
     """One attempt at a call from a run, or its skip."""
 
     limit: float
@@ -73,7 +74,7 @@ class StepCall(Idempotent):
         if claim is None or claim.epoch != self.extra.after:  # a later owner may have settled the call long ago
             raise Moved("the run that made this call does not belong to its worker any more")
         try:
-            return await super()._find_earlier(state)
+            return await resolve(super()._find_earlier(state))
         except CallFailed:
             return _encode_verdict(ERASED)
         except InvalidArgument:

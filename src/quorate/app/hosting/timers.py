@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Container
 from typing import Final, final
 
 from quorate.app.hosting.invocation import Work
+from quorate.app.hosting.key_queue import KeyQueue
 from quorate.app.hosting.owned import OwnedSlot
-from quorate.app.hosting.turns import Turns
 from quorate.app.model.functions import resolve
 from quorate.errors import QuorateError
 
@@ -23,7 +23,7 @@ class Timer:
 
     def __init__(
         self,
-        turns: Turns,
+        turns: KeyQueue,
         owned: OwnedSlot,
         seconds: float,
         function: Callable[[], Awaitable[None]],

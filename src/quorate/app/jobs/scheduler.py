@@ -47,7 +47,7 @@ class Scheduler:
         self._stepping: set[Runner] = set()
         self._leaving: dict[Runner, float] = {}
         """The jobs that start no more runs here, with the monotonic time at which their runs are interrupted."""
-        host.on_slot_changed = self._slot_changed
+        host.listen(self._slot_changed)
         self._task = host.facilities.tasks.start(self._run())
 
     def offer(self) -> Offer:

@@ -147,11 +147,14 @@ class Codec:
 
     def decode(self, data: msgspec.Raw | bytes, type: Any = Any) -> Any:
         """Decode one value."""
+        return self.decoder_for(type).decode(data)
+
+    def decoder_for(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
+        """Return a decoder for a type that is used again and again."""
         try:
-            decoder = self._cached_decoder(type)
+            return self._cached_decoder(type)
         except TypeError:  # Annotated with something that has no hash
-            decoder = self.decoder(type)
-        return decoder.decode(data)
+            return self.decoder(type)
 
     def convert(self, value: Any, type: Any) -> Any:
         """Convert plain lists, dicts and numbers into a type."""

@@ -10,22 +10,21 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 
 import msgspec
 
-from quorate.app.model.clock import FOREVER_SECONDS, Duration, to_seconds
+from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
+from quorate.app.model.clock import Duration, to_seconds
 from quorate.app.model.codec import custom_classes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
 from quorate.app.model.methods import Method, get_mark
-from quorate.app.model.slots import Declaration, Offer, Slot, slot_of
+from quorate.app.model.slots import Declaration, Offer, Slot
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
 StateMode: TypeAlias = Literal["memory", "store", "own"]
 """Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
-
-KEY_BYTES_MAX: Final = 1024
 
 _log = logging.getLogger("quorate.app")
 
@@ -39,7 +38,7 @@ class Declarer(NamedTuple):
 
 
 @final
-class Definition:
+class Definition(BaseDefinition):
     """The declaration of one component."""
 
     def __init__(
@@ -62,7 +61,8 @@ class Definition:
         _check_hooks(cls)
         if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w-]{1,100}", name)):
             raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
-        self.app: Final = app
+        self.app: Declarer = app
+        self._app_extensions = app.extensions
         self.cls: Final = cls
         self.name: Final = name or cls.__name__
         self.declaration: Final = declaration
@@ -85,6 +85,7 @@ class Definition:
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
         if declaration.kind == "sharded" and self.key_type is type(None):
             raise ConfigError(f"{self.name} is sharded by its key: derive it from Component[str] or another key type")
+        self._text_slots = declaration.slots if self.key_type is str else None
         self.indexes: Final = indexes_of(cls)
         if self.indexes and (declaration.kind != "sharded" or state != "store"):
             raise ConfigError(
@@ -190,10 +191,8 @@ class Definition:
         """Return the slot of a key."""
         return slot_of(key, self.declaration.slots)
 
-    def reference(
-        self, key: Any, timeout: Duration, node: str = "", worker: str = "", idempotency_key: str | None = None
-    ) -> Any:
-        """Return the reference for :meth:`Component.at`."""
+    def _locate(self, key: Any, node: str, worker: str, idempotency_key: str | None) -> tuple[bytes, Slot]:
+        """Check the arguments of :meth:`Component.at`, and return the bytes and the slot of the key."""
         data = self.encode_key(key)
         slot: Slot = node or worker
         if self.declaration.kind.startswith("daemon"):
@@ -206,14 +205,7 @@ class Definition:
             slot = self.slot_of(data)
         if idempotency_key is not None and not (isinstance(idempotency_key, str) and idempotency_key):
             raise InvalidArgument(f"invalid idempotency_key={idempotency_key!r}: expected text that is not empty")
-        context = current.get()
-        if context is not None and context.runtime.extensions is self.app.extensions:
-            runtime = context.runtime
-        else:
-            runtime = self.app.runtime()
-        if type(timeout) is not float or not 0.0 <= timeout < FOREVER_SECONDS:  # most calls skip the conversion
-            timeout = to_seconds(timeout, "timeout", may_be_infinite=True)
-        return runtime.reference(self, data, slot, timeout, idempotency_key)
+        return data, slot
 
 
 def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:

@@ -10,7 +10,7 @@ from datetime import datetime, timezone
 from typing import Any, TypeVar
 
 from quorate.app.model.clock import outside_clock
-from quorate.app.model.context import current
+from quorate.app.model.variable import current
 from quorate.errors import ConfigError
 
 __all__ = ["call_function", "now", "resolve", "wait"]

@@ -30,16 +30,16 @@ from typing import (
 
 import msgspec
 
+from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
 from quorate.app.model.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
 from quorate.app.model.checks import Checks
 from quorate.app.model.clock import Duration, to_seconds
-from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.app.model.codec import Codec
 from quorate.app.model.fidelity import is_equal
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
 from quorate.app.model.signatures import dropped_arguments, signature_of
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
-from quorate.limits import VALUE_BYTES_MAX
 from quorate.mapping import models
 
 __all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "stream"]
@@ -48,8 +48,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 
-ARGUMENTS_BYTES_MAX: Final = VALUE_BYTES_MAX + 32_768
-"""Longest arguments of a call: the largest value and some more."""
 CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
@@ -185,7 +183,7 @@ _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 
 
 @final
-class Method:
+class Method(BaseMethod):
     """A marked method, as both the caller and the worker use it.
 
     Callers send the first ``sent`` parameters, or all of them. The others receive resources.
@@ -196,29 +194,26 @@ class Method:
     ) -> None:
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
-        self.component: Final = component
-        self.name: Final = name
+        self.component = component
+        self.name = name
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self._codec = codec
-        self.is_read: Final = self.kind == "read"
-        self.is_cast: Final = self.kind == "cast"
-        self.is_stream: Final = self.kind == "stream"
-        self.is_exactly_once: Final = self.kind == "call" and self.idempotent
-        """Whether calls have an idempotency key, so that each of them takes effect once."""
-        self.function: Final = function
-        self.path: Final = f"{component}.{name}"
+        self.is_read = self.kind == "read"
+        self.is_cast = self.kind == "cast"
+        self.is_stream = self.kind == "stream"
+        self.is_exactly_once = self.kind == "call" and self.idempotent
+        self.function = function
+        self.path = f"{component}.{name}"
         self.shown: Final = f"{self.path}()"
         parameters = list(inspect.signature(function).parameters.values())
         self._parameters: Final = (parameters[1:] if parameters and parameters[0].name == "self" else parameters)[:sent]
         for parameter in self._parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
-        self._names: Final = [parameter.name for parameter in self._parameters]
+        self._names = [parameter.name for parameter in self._parameters]
         self._defaults: Final = {one.name: one.default for one in self._parameters if one.default is not one.empty}
-        self.keywords: Final = [
-            parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY
-        ]
+        self.keywords = [parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY]
         self._types: dict[str, Any] = {}
         try:
             hints = self._types = _type_hints(function, [*self._names, "return"])
@@ -229,11 +224,12 @@ class Method:
             ]
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=False)
             self._arguments: Final = codec.decoder(arguments)
-            self.exact_arguments: Final = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
-            self._result: Final = codec.decoder(result)
+            exact = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
+            decoder = codec.decoder(result)
+            self._decode_exact, self._decode_result = exact.decode, decoder.decode
             types, checks = [hints.get(name, Any) for name in self._names], Checks(codec)
-            self._encode_arguments: Final = checks.encoder(tuple[tuple(types)], self.exact_arguments)  # type: ignore[misc]
-            self.encode_result: Final = checks.encoder(result, self._result)
+            self._encode_arguments = checks.encoder(tuple[tuple(types)], exact)  # type: ignore[misc]
+            self.encode_result = checks.encoder(result, decoder)
         except (NameError, TypeError) as error:
             if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
                 raise ConfigError("; ".join(problems)) from None
@@ -245,7 +241,7 @@ class Method:
             Field(name, position, types[position], self._defaults.get(name, NO_DEFAULT))
             for position, name in enumerate(self._names)
         ]
-        self.signature: Final = signature_of(described, codec)
+        self.signature = signature_of(described, codec)
         """Travels with the arguments, so that another version of this method can tell what it would drop."""
         classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records: Final = any(map(is_record, classes))
@@ -288,20 +284,14 @@ class Method:
         default = parameter.default
         return parameter.name, type, msgspec.field(default_factory=lambda: default)
 
-    def encode_arguments(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""
-        if named or len(arguments) != len(self._names):
-            arguments = self._bind(arguments, named)
-        try:
-            data = self._encode_arguments(arguments)
-        except ENCODING_ERRORS as error:
-            raise InvalidArgument(f"{self.shown}: an argument cannot be encoded: {error}") from None
-        if len(data) > ARGUMENTS_BYTES_MAX:
-            raise LimitExceeded(
-                f"{self.shown}: arguments of {len(data)} bytes are too long: at most {ARGUMENTS_BYTES_MAX} bytes fit; "
-                "store the data elsewhere and pass a reference to it"
-            )
-        return data
+    def _cannot_encode(self, error: Exception) -> InvalidArgument:
+        return InvalidArgument(f"{self.shown}: an argument cannot be encoded: {error}")
+
+    def _too_long(self, size: int) -> LimitExceeded:
+        return LimitExceeded(
+            f"{self.shown}: arguments of {size} bytes are too long: at most {ARGUMENTS_BYTES_MAX} bytes fit; "
+            "store the data elsewhere and pass a reference to it"
+        )
 
     def encode_message(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
@@ -381,7 +371,7 @@ class Method:
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""
         try:
-            arguments: tuple[Any, ...] = self.exact_arguments.decode(data)
+            arguments: tuple[Any, ...] = self._decode_exact(data)
             return arguments
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
@@ -411,14 +401,10 @@ class Method:
             problem = problem.replace("Expected `object`", f"Expected `{annotated.__name__}`")
         return f"{name}{rest}: {problem}"
 
-    def decode_result(self, data: msgspec.Raw | bytes) -> Any:
-        """Decode a result into the annotated type. Raises CallFailed otherwise, because the method has run."""
-        try:
-            return self._result.decode(data)
-        except msgspec.DecodeError as error:
-            raise CallFailed(
-                f"{self.shown} returned something that does not fit its annotation here: {error}; correct the method "
-                "or its annotation, or restart workers that run another version of the program",
-                type="TypeError",
-                text=str(error),
-            ) from None
+    def _misfit(self, error: msgspec.DecodeError) -> CallFailed:
+        return CallFailed(
+            f"{self.shown} returned something that does not fit its annotation here: {error}; correct the method "
+            "or its annotation, or restart workers that run another version of the program",
+            type="TypeError",
+            text=str(error),
+        )

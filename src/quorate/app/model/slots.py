@@ -6,9 +6,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.ring import hash64
-
-__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "Timing", "claim_key", "place_of", "slot_of"]
+__all__ = ["CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "Timing", "claim_key", "place_of"]
 
 Slot: TypeAlias = int | str
 """A number for a sharded component, 0 for a singleton, and the name of the node or worker for a daemon."""
@@ -61,11 +59,6 @@ def claim_key(component: str, slot: Slot) -> str:
     ('live/claims/Cart/17', 'live/claims/Metrics/@host-1')
     """
     return f"{CLAIMS}{component}/{slot if isinstance(slot, int) else '@' + slot}"
-
-
-def slot_of(key: bytes, slots: int) -> int:
-    """Return the slot of a key among so many. Stored data depends on this function, so it must never change."""
-    return (hash64(key) >> 32) * slots >> 32
 
 
 def place_of(slot: Slot) -> str:

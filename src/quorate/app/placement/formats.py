@@ -14,7 +14,8 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.model.slots import Slot, slot_of
+from quorate.app.core._core import slot_of
+from quorate.app.model.slots import Slot
 from quorate.app.placement.table import (
     FORMAT,
     NEW_APP,

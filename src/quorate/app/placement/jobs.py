@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Container
 
-from quorate.app.model.slots import slot_of
+from quorate.app.core._core import slot_of
 from quorate.app.placement.table import Worker
 from quorate.ring import SlotMap, placement_form
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import itertools
 import logging
 import sys
@@ -39,6 +38,7 @@ from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
 from quorate.app.transport.wire import HandOver, Reply, SendAnswer
 from quorate.backends.service import KeyReserved
+from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
 
 __all__ = ["Membership"]
@@ -75,13 +75,11 @@ class OwnedSlot(Protocol):
 class Host(Protocol):
     """The part of a worker that serves its slots; see hosting/host.py."""
 
-    is_alive: Callable[[], bool]
-    take_over: Callable[[HandOver, SendAnswer], None]
-
     @property
     def owned(self) -> Mapping[SlotId, OwnedSlot]: ...
     @property
     def orphans(self) -> dict[SlotId, bool]: ...
+    def use_session(self, session: ClientSession | None) -> None: ...
     def own(self, slot_id: SlotId, epoch: int) -> None: ...
     def runs_jobs(self, slot_id: SlotId) -> bool: ...
     def close(self, owned: Any, reason: str, seconds: float) -> asyncio.Future[None]: ...
@@ -116,7 +114,6 @@ class Membership:
         self._check = check
         self._excludes_older = excludes_older
         self._ask_to_take_over = hand_over
-        host.take_over = self._receive_slots
         self._placer: Placer | None = None
         self._changed = asyncio.Event()
         self._session: Session | None = None
@@ -238,7 +235,7 @@ class Membership:
         while True:
             session = self._session
             assert session is not None, "a worker lives in a session"
-            self._host.is_alive = functools.partial(getattr, session, "alive")  # every call asks
+            self._host.use_session(session._client_session)
             limiter = asyncio.get_running_loop().create_task(self._limit_session(session))
             try:
                 await self._apply_decisions(session)
@@ -456,7 +453,7 @@ class Membership:
 
     # Taking over
 
-    def _receive_slots(self, message: HandOver, answer: SendAnswer) -> None:
+    def receive_slots(self, message: HandOver, answer: SendAnswer) -> None:
         """Take over slots that their owner has closed, and answer with the new epochs."""
         self._start(self._take_over(message, answer))
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias, final
+from typing import Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.core._core import BaseChanges
 from quorate.app.state.head import Head
-from quorate.app.state.messages import StoredMessage, message_name
+from quorate.app.state.messages import message_name
 from quorate.app.state.store import Address, Entry, Kind
 
 __all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Changes", "Entries"]
@@ -18,38 +19,13 @@ SWEEP_HEAD: Final = b"head"
 SWEEP_ERASED: Final = b"erased"
 """The names of the entries that sweep a head, and an erased key. That of a cleared map is named after its prefix."""
 BUNDLE: Final = b"reminders"
-COUNTER_BYTES: Final = 96
-"""More than the fields of a head take besides its value, results and generations."""
 
 
 @final
-class Changes:
-    """Writes of one key that are stored together."""
+class Changes(BaseChanges):
+    """Writes of one key that are stored together: its entries, and ``fields`` of its head."""
 
-    __slots__ = (
-        "delivered", "entries", "fields", "generations", "incarnation", "is_write", "may_use_reserve", "messages",
-    )  # fmt: skip
-
-    def __init__(self, *entries: Entry, **fields: Any) -> None:
-        self.entries: Entries = {(entry.kind, entry.name): entry for entry in entries} if entries else {}
-        self.fields = fields
-        """New values for fields of the head."""
-        self.generations: dict[str, int] = {}
-        self.messages: list[StoredMessage] = []
-        self.delivered = 0
-        self.may_use_reserve = False
-        """Whether a full store should accept the changes although they delete nothing."""
-        self.is_write = False
-        """Whether a change of entries postpones the key's expiry. One of the value, and a message, always do."""
-        self.incarnation = 0
-        """The new incarnation, if the changes erase the key."""
-
-    def __bool__(self) -> bool:
-        return bool(self.fields or self.entries or self.messages)
-
-    def add(self, entry: Entry) -> None:
-        """Write or delete an entry."""
-        self.entries[entry.kind, entry.name] = entry
+    __slots__ = ()
 
     def remove_message(self, name: bytes) -> None:
         """Take a message out of the outbox, which must contain it."""
@@ -79,43 +55,20 @@ class Changes:
             head, generations=None, incarnation=self.incarnation, is_erasing=True, has_bundle=True
         )
 
-    @property
-    def is_deletion(self) -> bool:
-        """Whether the changes remove data, and add nothing but the records of that."""
-        if self.fields.get("value") or self.messages:
-            return False
-        if self.may_use_reserve:
-            return True
-        entries = self.entries.values()
-        if any(entry.value is not None and entry.kind in ("item", "reminder") for entry in entries):
-            return False
-        return "value" in self.fields or any(entry.value is None or entry.kind == "sweep" for entry in entries)
-
-    def growth(self) -> int:
-        """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
-        parts = (self.fields.get("value"), self.fields.get("results", ())[-1:], self.generations)
-        return len(msgspec.msgpack.encode((*parts, self.fields.get("indexed")))) + COUNTER_BYTES
-
-    def apply(self, address: Address, head: Head) -> Head:
-        """Return the new head, and add the entries that follow from it."""
+    def _apply_messages(self, address: Address, head: Head) -> None:
         fields = self.fields
-        if self.incarnation:
-            head = self._apply_erase(head)
-        if self.generations:
-            fields["generations"] = {**(head.generations or {}), **self.generations}
-        if self.messages or self.delivered:
-            # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
-            # with this name, whose component was removed, and would take lower ones for duplicates.
-            last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
-            for sequence, message in enumerate(self.messages, last + 1):
-                name = message_name(address, message, sequence, fields.get("series", head.series))
-                self.add(Entry("message", name, message.encode(), 0.0))  # due at once, by any owner's clock
-            fields["sent"] = last + len(self.messages)
-            fields["unsent"] = head.unsent + len(self.messages) - self.delivered
-        if not fields:
+        # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
+        # with this name, whose component was removed, and would take lower ones for duplicates.
+        last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
+        for sequence, message in enumerate(self.messages, last + 1):
+            name = message_name(address, message, sequence, fields.get("series", head.series))
+            self.add(Entry("message", name, message.encode(), 0.0))  # due at once, by any owner's clock
+        fields["sent"] = last + len(self.messages)
+        fields["unsent"] = head.unsent + len(self.messages) - self.delivered
+
+    def _add_sweep(self, head: Head) -> Head:
+        """Return a head without a value. No later call may come to drop its results, so a sweep has to."""
+        if not head.expires:
             return head
-        head = msgspec.structs.replace(head, **fields)
-        if not head.value and not head.has_sweep and head.expires:  # no later call may come to drop the results
-            self.add(Entry("sweep", SWEEP_HEAD, b"", head.expires))
-            head = msgspec.structs.replace(head, has_sweep=True)
-        return head
+        self.add(Entry("sweep", SWEEP_HEAD, b"", head.expires))
+        return msgspec.structs.replace(head, has_sweep=True)

@@ -20,17 +20,15 @@ import functools
 import logging
 import re
 import struct
-import time
-from collections import deque
 from collections.abc import AsyncIterator, Container, Sequence
-from typing import Any, Final, cast, final, get_args
+from typing import Any, Final, TypeAlias, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.model.context import current
+from quorate.app.core._core import GROUP_BYTES_MAX, BaseClusterStore
 from quorate.app.model.slots import Slot, SlotId, claim_key
 from quorate.app.state.backward import read_backward
 from quorate.app.state.reserve import commit_with_reserve, warn_full
@@ -57,42 +55,25 @@ SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The most transactions in flight. Further commits wait, and share the next one."""
-GROUP_BYTES_MAX: Final = 128 * 1024
 
 _TIME: Final = struct.Struct(">d")
 
 _log = logging.getLogger("quorate.app")
 
 
-class _Request(msgspec.Struct):
-    commit: Commit
-    timeout: float
-    future: asyncio.Future[int]
+_Request: TypeAlias = tuple[Commit, float, "asyncio.Future[int]"]
 
 
 @final
-class ClusterStore:
+class ClusterStore(BaseClusterStore):
     """A :class:`StateStore` in the namespace of an app. Commits that arrive together share a transaction."""
 
     def __init__(self, client: Client) -> None:
+        super().__init__(client._core)
         self._client = client
         self._operations_max = client.capabilities.transaction_operations
         self.entries_max = self._operations_max - 2  # the claim and the head
         self.value_max = client.capabilities.value_max - _TIME.size
-        self._loop = asyncio.get_running_loop()
-        self._requests: deque[_Request] = deque()
-        self._transactions: set[asyncio.Future[None]] = set()
-        self._is_flush_due = False
-        self._is_busy = False
-        """Whether the last commits came together. If so, the next ones probably do too."""
-
-    def _timeout(self) -> float:
-        """Return the client's timeout, or the time that the running call has left if that is longer."""
-        context = current.get()
-        usual = self._client._core.timeout
-        if context is None or context.deadline is None:
-            return usual
-        return max(context.deadline - time.monotonic(), usual)
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
         """Do nothing, because each commit compares the claim itself."""
@@ -221,24 +202,12 @@ class ClusterStore:
 
     # Writing
 
-    def commit(self, commit: Commit) -> asyncio.Future[int]:
-        """See :class:`StateStore`."""
-        future: asyncio.Future[int] = self._loop.create_future()
-        self._requests.append(_Request(commit, self._timeout(), future))
-        if not self._is_flush_due:
-            if self._transactions or self._is_busy:
-                self._is_flush_due = True
-                self._loop.call_soon(self._flush)
-            else:  # a single commit does not wait for others
-                self._flush()
-        return future
-
     def _flush(self) -> None:
         self._is_flush_due = False
         if self._requests:
             self._is_busy = len(self._requests) > 1
         while self._requests and len(self._transactions) < TRANSACTIONS_MAX:
-            self._start(self._next_group())
+            self._start(self._next_group(self._operations_max))
 
     def _start(self, group: list[_Request]) -> None:
         transaction = self._client._runner.start(self._write(group))
@@ -248,21 +217,6 @@ class ClusterStore:
     def _ended(self, transaction: asyncio.Future[None]) -> None:
         self._transactions.discard(transaction)
         self._flush()
-
-    def _next_group(self) -> list[_Request]:
-        group: dict[tuple[str, bytes], _Request] = {}
-        operations = size = 0
-        while self._requests:
-            commit = self._requests[0].commit
-            key = (commit.address.component, commit.address.key)
-            operations += 2 + len(commit.entries)
-            size += len(commit.head or b"") + len(key[1])
-            for entry in commit.entries:
-                size += len(entry.value or b"") + len(entry.name) + len(key[1])
-            if group and (operations > self._operations_max or size > GROUP_BYTES_MAX or key in group):
-                break
-            group[key] = self._requests.popleft()
-        return list(group.values())
 
     def _write(self, group: list[_Request]) -> Flow[None]:
         try:
@@ -275,37 +229,19 @@ class ClusterStore:
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
             if isinstance(error, InvalidArgument):  # too many operations, or too long a row
                 failure = LimitExceeded(str(error))
-            for request in group:
-                if not request.future.done():
-                    request.future.set_exception(copy.copy(failure))  # callers add their key to the message
+            for _, _, future in group:
+                if not future.done():
+                    future.set_exception(copy.copy(failure))  # callers add their key to the message
             return
-        for request in group:
-            commit, future = request.commit, request.future
-            if not future.done():
-                future.set_result(commit.version if commit.head is None else revision if commit.head else 0)
+        self._acknowledge(group, revision)
 
     def _transact(self, group: list[_Request]) -> Flow[int]:
-        # The parts are encoded directly, because the objects of quorate.op would be a third of a commit's cost.
-        core, prefix = self._client._core, self._client._core.prefix
-        conditions: list[bytes] = []
-        writes: list[bytes] = []
-        for request in group:
-            commit, address = request.commit, request.commit.address
-            head = prefix + _head_row(address)
-            fence = _fence(prefix, address.component, address.slot, commit.epoch)
-            conditions += (fence, commands.compare(head, "mod_revision", "==", commit.version))
-            if commit.head is not None:
-                writes.append(commands.do_put(head, commit.head) if commit.head else commands.do_delete(head))
-            for entry in commit.entries:
-                row = prefix + _entry_row(address, entry.kind, entry.name)
-                writes.append(
-                    commands.do_delete(row) if entry.value is None else commands.do_put(row, _encode_entry(entry))
-                )
-        timeout = max(request.timeout for request in group)
+        core = self._client._core
+        conditions, writes, timeout = self._encode(group, _fence, _head_folder, _entry_row, _encode_entry)
         try:
             committed = yield from core.transact(conditions, writes, [], timeout)
         except LimitExceeded as full:
-            if not all(request.commit.is_deletion for request in group):
+            if not all(commit.is_deletion for commit, _, _ in group):
                 raise
             committed = yield from core.transact(conditions, writes, [], timeout, reserve=True)
             warn_full(full)
@@ -366,7 +302,12 @@ def _fence(prefix: bytes, component: str, slot: Slot, epoch: int) -> bytes:
 
 
 def _head_row(address: Address) -> bytes:
-    return b"state/%b/%b" % (address.component.encode(), address.key)
+    return _head_folder(b"", address.component) + address.key
+
+
+@functools.lru_cache(maxsize=1024)
+def _head_folder(prefix: bytes, component: str) -> bytes:
+    return b"%bstate/%b/" % (prefix, component.encode())
 
 
 def _index_folder(component: str) -> bytes:

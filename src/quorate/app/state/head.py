@@ -2,7 +2,7 @@
 
 A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
 must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
-protects the later fields from Quorate 0.2.
+protects the later fields from Quorate 0.2. ``core/commits.pxi`` encodes heads.
 """
 
 from __future__ import annotations
@@ -11,14 +11,13 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.model.context import CallId
-from quorate.errors import CallFailed, InvalidArgument, Rejected
+from quorate.app.model.call_id import CallId
+from quorate.errors import CallFailed, InvalidArgument
 
-__all__ = ["EMPTY", "Head", "Result", "decode_head", "encode_head"]
+__all__ = ["EMPTY", "Head", "Result", "decode_head"]
 
 _FORMAT_2: Final = b"\x02"
 _FORMAT_3: Final = b"\x03"
-FORMAT_2_FIELDS: Final = 9
 ERASED: Final = -1
 """The incarnation of a result whose contents have been removed."""
 
@@ -96,56 +95,10 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """When the last result expires; 0 if there is none."""
         return max([self.spilled_until, *(result.expires for result in self.results)])
 
-    def find(self, call_id: CallId) -> Result | None:
-        """Return the result of a call that has been done before.
-
-        Raises Rejected for a late copy of a call whose result may have been dropped, such as the nested call of a
-        worker that was paused while another one repeated the outer call.
-        """
-        number, is_late = call_id.number, False
-        for result in self.results:
-            if result.number < number:  # and so is its `lowest`
-                continue
-            if result.number == number and result.caller == call_id.caller:
-                return result
-            if result.lowest > number and result.caller.partition("/")[0] == call_id.caller.partition("/")[0]:
-                is_late = True
-        if is_late:
-            raise Rejected("this is a late copy of an idempotent call that has been answered; it was not run again")
-        return None
-
-    def results_with(self, new: Result, call_id: CallId, now: float) -> tuple[Result, ...]:
-        """Return the results with a new one, and without those that no caller can ask for any more."""
-        root, lowest, still_open = new.caller.partition("/")[0], new.lowest, call_id.still_open
-        kept = []
-        for result in self.results:
-            number = result.number
-            if (number < call_id.lowest_of_key and result.caller == root) or (
-                (number < lowest or (still_open and number < still_open[-1] and number not in still_open))
-                and result.caller.startswith(root)
-            ):
-                if result.expires > new.expires:  # the new result refuses late copies in its place
-                    new = msgspec.structs.replace(new, expires=result.expires)
-            elif result.expires > now:
-                kept.append(result)
-        return (*kept, new)
-
 
 EMPTY: Final = Head(0, ())
 
-_encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Head).decode
-
-
-def encode_head(head: Head) -> bytes:
-    """Return the bytes of a head; empty if nothing has to be stored."""
-    if head.incarnation or head.series or head.written_by or head.indexed:
-        return _FORMAT_3 + _encode(head)
-    if head.sent or head.generations or head.spilled_until:
-        return _FORMAT_2 + _encode(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
-    if head.has_sweep or head.has_bundle:
-        return _encode(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
-    return _encode((head.schema, head.value, head.results)) if head.value or head.results else b""
 
 
 def decode_head(data: bytes) -> Head:

@@ -2,7 +2,7 @@
 
 One commit of a key is in flight at a time. Changes that arrive meanwhile build on it and are merged into the next one.
 If a commit fails, all later ones are discarded, and the key is loaded again. No task owns a commit, so no cancellation
-can leave it half handled.
+can leave it half handled. ``core/commits.pxi`` queues and sends the commits.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ import secrets
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, TypeVar, final
+from typing import Final, TypeVar, final
 
 import msgspec
 
+from quorate.app.core._core import BaseKeyState, Batch, TooLarge, Window, encode_head
 from quorate.app.model.clock import Clock
 from quorate.app.model.slots import SlotId
 from quorate.app.state.changes import BUNDLE, Changes, Entries
 from quorate.app.state.expiry import note_write
 from quorate.app.state.formats import Formats
-from quorate.app.state.head import EMPTY, Head, Result, decode_head, encode_head
+from quorate.app.state.head import EMPTY, Head, Result, decode_head
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
-from quorate.app.state.window import Window
 from quorate.errors import (
     AccessDenied,
     Indeterminate,
@@ -38,7 +38,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["Batch", "KeyState", "MapReader", "SlotState", "Storage", "TooLarge"]
+__all__ = ["KeyState", "MapReader", "SlotState", "Storage"]
 
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
@@ -49,13 +49,8 @@ CACHED_BYTES_MAX: Final = 1024
 PAGE_ENTRIES: Final = 100
 
 T = TypeVar("T")
-Callback: TypeAlias = Callable[[QuorateError | None], None]
 
 _log = logging.getLogger("quorate.app")
-
-
-class TooLarge(LimitExceeded):
-    """A commit that would not fit into an empty store either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,43 +124,6 @@ class SlotState:
 
 
 @final
-class Batch:
-    """One commit that is in flight or waits for its turn."""
-
-    __slots__ = ("callbacks", "data", "entries", "head", "is_deletion", "is_open", "size", "writes_head")
-
-    def __init__(self, head: Head) -> None:
-        self.head = head
-        self.writes_head = False
-        self.data: bytes | None = None
-        """The bytes of the new head. A head that further changes may replace is encoded only when it is sent."""
-        self.entries: Entries = {}
-        self.size = 0
-        self.is_deletion = True
-        self.is_open = True
-        self.callbacks: list[Callback] = []
-
-    def watch(self) -> asyncio.Future[None]:
-        """Return a future that is done when the pending batch is durable, or has its error."""
-        future: asyncio.Future[None] = asyncio.Future()
-
-        def finish(error: QuorateError | None) -> None:
-            if future.done():
-                return
-            if error is None:
-                future.set_result(None)
-            else:
-                future.set_exception(LimitExceeded(*error.args) if isinstance(error, TooLarge) else error)
-
-        self.callbacks.append(finish)
-        return future
-
-    async def wait(self) -> None:
-        """Wait until the pending batch is durable, or raise its error."""
-        await self.watch()
-
-
-@final
 @dataclass(eq=False)
 class MapReader:
     """An iteration over the items whose names begin with ``generation``."""
@@ -176,41 +134,21 @@ class MapReader:
 
 
 @final
-class KeyState:
+class KeyState(BaseKeyState):
     """The state of one key. Its activation shares it with the outbox and with sweeps, which need no activation."""
 
-    __slots__ = (
-        "_cache", "_in_doubt", "_loading", "_sent_at", "_version", "address", "committed", "failures", "is_loaded",
-        "latest", "map_readers", "queue", "releases", "releasing", "shown", "size", "slot", "submits", "transaction",
-        "unused_maps", "users",
-    )  # fmt: skip
+    __slots__ = ("_cache", "_in_doubt", "_loading", "releases", "releasing", "unused_maps")
+
+    slot: SlotState
+    map_readers: weakref.WeakSet[MapReader] | None
 
     def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
-        self.slot = slot
-        self.address = Address(*slot.slot_id, key)
-        self.shown = shown
-        self.users = 0
-        self.is_loaded = False
-        self.committed = EMPTY
-        self.latest = EMPTY
-        """The head after all pending commits."""
-        self.size = 0
-        """The size of the latest head in bytes, or more if changes were merged into it."""
-        self.failures = 0
-        """The number of failed commits. Whatever was read before it last changed may be wrong."""
-        self.submits = 0
-        """The number of calls of :meth:`submit`. While it stays the same, what a sweep has read is still true."""
+        super().__init__(slot, Address(*slot.slot_id, key), shown, EMPTY)
         self.releasing: set[bytes] | None = None
         self.releases = 0
         """The pairs whose receipts a sweep is about to delete, and how many receipts and results were deleted."""
-        self.queue: list[Batch] = []
-        self.transaction: Changes | None = None
-        """The changes of the running idempotent call."""
         self.unused_maps: dict[str, object] | None = None
         """The maps that a sweep is about to forget. A write removes its map from them."""
-        self.map_readers: weakref.WeakSet[MapReader] | None = None
-        self._sent_at = 0.0
-        self._version = 0
         self._in_doubt = False
         self._loading: asyncio.Lock | None = None
         self._cache: Entries | None = None
@@ -302,38 +240,6 @@ class KeyState:
         await self.load()
         await self.submit(changes).wait()
 
-    def waiting_result(self) -> Result | None:
-        """Return the last result that waits for a commit which further changes may join."""
-        if not (self.queue and self.queue[-1].is_open and self.latest.results):
-            return None
-        before = self.queue[-2].head if len(self.queue) > 1 else self.committed
-        return None if self.latest.results is before.results else self.latest.results[-1]
-
-    def submit(self, changes: Changes, *, merge: bool = False) -> Batch:
-        """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
-
-        Raises LimitExceeded, or InvalidArgument for a value that an index cannot take, and changes nothing then.
-        """
-        assert self.is_loaded, "a commit needs the version of the key"
-        was_idle = not self.queue
-        self.submits += 1
-        self.slot.is_tidy = False
-        if self.slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
-            self._add_fields(changes)
-        if self.slot.indexer is not None and "value" in changes.fields:
-            self.slot.indexer.update(self.latest, changes, self.shown)
-        head = changes.apply(self.address, self.latest)
-        if len(changes.entries) > self.slot.storage.store.entries_max:
-            batch = self._bundle(head, changes)
-        else:
-            growth = changes.growth() if not was_idle and self.queue[-1].is_open else None
-            batch = self._enqueue(head, changes.entries, changes.is_deletion, growth)
-        if was_idle and merge:
-            asyncio.get_running_loop().call_soon(self._send)
-        elif was_idle:
-            self._send()
-        return batch
-
     def _add_fields(self, changes: Changes) -> None:
         """Add the time of a write, and the series of a key's first message."""
         storage = self.slot.storage
@@ -341,34 +247,6 @@ class KeyState:
         note_write(changes, self.latest, self.slot.expire if is_newest else None, storage.clock.now())
         if is_newest and changes.messages and not self.latest.sent:
             changes.fields["series"] = secrets.randbits(62) + 1
-
-    def _enqueue(self, head: Head, entries: Entries, is_deletion: bool, growth: int | None = None) -> Batch:
-        store, data = self.slot.storage.store, None
-        size_max = store.value_max // 2
-        size = sum(len(entry.value or b"") for entry in entries.values()) if entries else 0
-        batch = self.queue[-1] if self.queue else None
-        if is_new := head is not self.latest:
-            if batch is not None and growth is not None and batch.size + size + self.size + growth <= size_max:
-                self.size += growth
-            else:
-                data = encode_head(head)
-                self.size = len(data)
-            self.latest = head
-        if (
-            batch is None
-            or not batch.is_open
-            or len(batch.entries) + len(entries) > store.entries_max
-            or batch.size + size + self.size > size_max
-        ):
-            batch = Batch(head)
-            self.queue.append(batch)
-        if is_new:
-            batch.head, batch.data, batch.writes_head = head, data, True
-        batch.entries.update(entries)
-        batch.size += size
-        batch.is_deletion &= is_deletion
-        batch.is_open = self.size <= size_max  # a head that may be refused takes no other change with it
-        return batch
 
     def _bundle(self, head: Head, changes: Changes) -> Batch:
         """Store more reminders than fit into a commit as one entry, and then expand that entry."""
@@ -431,44 +309,11 @@ class KeyState:
             return [Entry("reminder", row.name, None) for row in rows]
         return [Entry("failed", entry.name, None) for entry in await self.scan("failed", b"", b"\xff", limit)]
 
-    def _send(self) -> None:
-        batch = self.queue[0]
-        batch.is_open = False
-        if batch.writes_head and batch.data is None:
-            batch.data = encode_head(batch.head)
-        entries = list(batch.entries.values())
-        commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
-        self._sent_at = self.slot.storage.window.begin()
-        try:
-            sent = self.slot.storage.store.commit(commit)
-            future: asyncio.Future[int] = sent if type(sent) is asyncio.Future else asyncio.ensure_future(sent)
-        except Exception as error:
-            future = asyncio.Future()
-            future.set_exception(error)
-        future.add_done_callback(self._receive)
+    def _tell_readers(self, batch: Batch) -> None:
+        for reader in self.map_readers or ():
+            reader.is_cleared |= ("sweep", reader.generation) in batch.entries
 
-    def _receive(self, future: asyncio.Future[int]) -> None:
-        batch = self.queue.pop(0)
-        self.slot.storage.window.end(self._sent_at, is_commit=True)
-        if self.map_readers:
-            for reader in self.map_readers:
-                reader.is_cleared |= ("sweep", reader.generation) in batch.entries
-        try:
-            self._version = future.result()
-        except (Exception, asyncio.CancelledError) as error:
-            self._fail(batch, error)
-        else:
-            self.committed = batch.head
-            if self.queue:
-                self._send()
-            if batch.entries:
-                self._remember(batch.entries)
-                self.slot.written(self.address.key, batch.entries.values(), True)
-            for callback in batch.callbacks:
-                callback(None)
-        self._forget_if_unused()
-
-    def _remember(self, entries: Entries) -> None:
+    def _note_stored(self, entries: Entries) -> None:
         for name, entry in entries.items():
             if entry.kind in ("message", "received"):
                 cache = self._cache = self._cache or {}
@@ -477,6 +322,7 @@ class KeyState:
                     cache[name] = entry
                     if len(cache) > CACHED_MAX:
                         del cache[next(iter(cache))]
+        self.slot.written(self.address.key, entries.values(), True)
 
     def _fail(self, batch: Batch, cause: BaseException) -> None:
         size, size_max = batch.size + len(batch.data or b""), self.slot.storage.store.value_max
@@ -503,11 +349,9 @@ class KeyState:
         soon = self.slot.storage.clock.now() + RECHECK_SECONDS
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
         self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)
-        for callback in batch.callbacks:
-            callback(error)
+        batch.finish(error)
         for later in discarded:
-            for callback in later.callbacks:
-                callback(self.discarded())
+            later.finish(self.discarded())
 
     def discarded(self) -> Moved:
         """Return the error of an invocation that built on a failed commit. Callers send it again."""

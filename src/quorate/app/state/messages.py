@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.model.context import fingerprint
+from quorate.app.model.call_id import fingerprint
 from quorate.app.model.slots import Slot, place_of
 from quorate.app.state.store import Address
 

@@ -78,7 +78,7 @@ async def _sweep_map(state: KeyState, generation: bytes) -> bool:
                 changes.add(Entry("sweep", generation, None))
             else:
                 start = items[-1].name + b"\0"
-            commits.append(state.submit(changes, merge=True).watch())
+            commits.append(state.submit(changes, merge=True).wait())
     finally:
         outcomes = await asyncio.gather(*commits, return_exceptions=True)
     for outcome in outcomes:

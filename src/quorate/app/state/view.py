@@ -5,28 +5,33 @@ invocation it is refused; elsewhere it is a commit of its own.
 
 An instance may keep copies of its state in attributes. So whenever a write is dropped or its outcome is unknown, the
 view becomes *stale*: it refuses all further writes, and the instance is replaced.
+
+``core/values.pxi`` does the reads and writes of the value that need not wait. The methods around it are ``async def``
+nevertheless, because programs and libraries ask ``inspect`` whether they have to await something.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar, final
 
 import msgspec
 
+from quorate.app.core._core import MUST_WAIT, BaseStateView
 from quorate.app.model.annotations import name_of
+from quorate.app.model.call_id import CallId
 from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
 from quorate.app.state.changes import Changes
-from quorate.app.state.head import Head
-from quorate.app.state.key import Batch, KeyState
+from quorate.app.state.head import Result
+from quorate.app.state.key import KeyState
 from quorate.app.state.maps import StoredMap
 from quorate.app.state.messages import StoredMessage
-from quorate.app.state.results import make_room
+from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
 from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
@@ -41,112 +46,67 @@ HANDLER_OUTBOX_MAX: Final = 100_000
 
 
 @final
-class StateView(State):
+class StateView(BaseStateView, State):
     """The ``self.state`` of one instance. ``on_stale`` is called when the instance has to be replaced."""
 
-    __slots__ = (
-        "_changes",
-        "_ended",
-        "_expected",
-        "_failures",
-        "_memory",
-        "_on_stale",
-        "_owner",
-        "_read_as",
-        "attempted_writes",
-        "definition",
-        "eraser",
-        "key",
-        "pending",
-        "read_item",
-        "refusal",
-        "reminding",
-    )  # fmt: skip
+    __slots__ = ("_on_stale", "read_item", "reminding")
+
+    key: KeyState
+    definition: Definition
 
     def __init__(self, key: KeyState, definition: Definition, on_stale: Callable[[], None]) -> None:
-        self.key = key
-        self.definition = definition
-        self.refusal: QuorateError | None = None
-        """Why this instance may not write any more."""
-        self.pending: Batch | None = None
-        """The last commit of this instance, until it has ended."""
+        super().__init__(key, definition, Changes)
         self.reminding: bytes | None = None
         """The reminder that is being delivered, unless its handler has replaced or deleted it."""
-        self.eraser: tuple[Context | None] | None = None
-        """The context that has erased the key. Any other one could write the erased state back."""
-        self.attempted_writes = 0
-        """How many writes have begun since the transaction did. One that raised counts as dropped."""
-        self._on_stale = on_stale
-        self._memory: tuple[msgspec.Raw, ...] = ()
-        self._owner: Context | None = None
-        self._changes: Changes | None = None
-        self._failures = 0
-        self._read_as: Any = None
-        """The type as which the value was read; False once this instance has replaced it."""
-        self._expected: Any = Any
-        """The type that the last get() asked for."""
         self.read_item: tuple[tuple[str, str], bytes] | None = None
         """The map, the key and the bytes of the item that was read last."""
-        self._ended: asyncio.Event | None = None
+        self._on_stale = on_stale
 
     # The value
 
     async def get(self, type: type[T], *, default: T) -> T:
         """See :class:`State`."""
+        value: T = self._get(type, default, False)
+        if value is MUST_WAIT:
+            await self.prepare_read()
+            value = self._get(type, default, True)
+        return value
+
+    def _convert(self, schema: int, data: msgspec.Raw, type: Any) -> Any:
+        """Return a value of another schema."""
         cls, codec = self.definition.cls, self.definition.extensions.codec
-        self._expected = type
-        if self.definition.state != "store" and self._is_in_memory():
-            schema, value = cls.schema, self._memory
-        else:
-            changes = None if self._changes is None else self.transaction()
-            if not self.key.is_loaded or (changes is None and (self._changes or self.pending is not None)):
-                await self.prepare_read()
-            if changes is not None and "value" in changes.fields:
-                schema, value = changes.fields["schema"], changes.fields["value"]
-            else:
-                head = self.head() if self.key.queue else self.key.committed
-                schema, value = head.schema, head.value
-        if not value:
-            return default
         if schema > cls.schema:
             raise Unsupported(
                 f"the state of {self.key.shown} has schema {schema}, and this worker knows {cls.schema}: run the "
                 "later version of the program on all workers"
             )
         try:
-            if schema == cls.schema:
-                result: T = codec.decode(value[0], type)
-                if self._read_as is not False:
-                    self._read_as = type
-            else:
-                result = codec.convert(cls.upgrade(schema, codec.decode(value[0])), type)
+            return codec.convert(cls.upgrade(schema, codec.decode(data)), type)
         except msgspec.DecodeError as error:
-            advice = (
-                f"upgrade() must convert values of schema {schema} into that type"
-                if schema < cls.schema
-                else "put() has stored a value of another type: read it as that type, or correct it with `quorate app "
-                "state set`. If the type has changed since, raise `schema` and convert old values in upgrade()"
-            )
-            raise InvalidArgument(
-                f"the stored state of {self.key.shown} does not fit {name_of(type)}: {error}; {advice}"
-            ) from None
-        return result
+            raise self._misfit(schema, type, error) from None
+
+    def _misfit(self, schema: int, type: Any, error: msgspec.DecodeError) -> InvalidArgument:
+        advice = (
+            f"upgrade() must convert values of schema {schema} into that type"
+            if schema < self.definition.cls.schema
+            else "put() has stored a value of another type: read it as that type, or correct it with `quorate app "
+            "state set`. If the type has changed since, raise `schema` and convert old values in upgrade()"
+        )
+        return InvalidArgument(f"the stored state of {self.key.shown} does not fit {name_of(type)}: {error}; {advice}")
 
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
-        self.attempted_writes += 1
-        data, misfit = self.encode(value, self._expected)
-        if misfit:  # it may be deliberate: the program can read it as another type from now on
-            self.definition.warn_once(
-                f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
-                f"{name_of(self._expected)} and cannot be read that way again: {misfit}. Convert the value, unless "
-                "the program reads it as another type from now on",
-                about=f"type {name_of(self._expected)}",
-            )
-        read_as, self._read_as = self._read_as, False
-        if read_as and self.key.is_loaded and self.head().value:
-            self.warn_of_dropped_fields(self.head().value[0], read_as, data)
-        await self._write_value((msgspec.Raw(data),))
+        if (waiting := self._put(value)) is not None:
+            await waiting
+
+    def _warn_of_misfit(self, value: Any, misfit: str) -> None:
+        """It may be deliberate: the program can read the value as another type from now on."""
+        self.definition.warn_once(
+            f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
+            f"{name_of(self._expected)} and cannot be read that way again: {misfit}. Convert the value, unless "
+            "the program reads it as another type from now on",
+            about=f"type {name_of(self._expected)}",
+        )
 
     def warn_of_dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: bytes) -> None:
         """Log if a write erases what another version of the program has stored."""
@@ -161,7 +121,8 @@ class StateView(State):
     async def delete(self) -> None:
         """See :class:`State`."""
         self.attempted_writes += 1
-        await self._write_value(())
+        if (waiting := self._write((), False)) is not None:
+            await waiting
 
     async def erase(self) -> None:
         """See :class:`State`."""
@@ -179,21 +140,13 @@ class StateView(State):
             changes.erase(self.key.latest)
             await self.save(changes)
 
-    async def _write_value(self, value: tuple[msgspec.Raw, ...]) -> None:
-        if self.definition.state != "store" and self._is_in_memory():
-            self.edit()
-            self._memory = value
-            return
+    async def _prepare_and_write(self, value: tuple[msgspec.Raw, ...]) -> None:
         if not self.key.is_loaded:
             await self.prepare()
         if value and self.key.size + len(value[0]) > self.key.slot.storage.store.value_max // 2:
             await self.prepare(value_bytes=len(value[0]))
-        if value and self.key.slot.indexer is not None:
-            self.key.slot.indexer.check(self.definition.cls.schema, value, self.key.shown)
-        changes = self.edit()
-        changes.fields["schema"], changes.fields["value"] = self.definition.cls.schema, value
-        if changes is not self._changes:
-            await self.save(changes)
+        if (waiting := self._write(value, True)) is not None:
+            await waiting
 
     def _is_in_memory(self) -> bool:
         if self.definition.state == "own":
@@ -207,7 +160,10 @@ class StateView(State):
         try:
             return self.definition.extensions.checks.encode_state(value, expected)
         except ENCODING_ERRORS as error:
-            raise InvalidArgument(f"the new state of {self.key.shown} cannot be encoded: {error}") from None
+            raise self._cannot_encode(error) from None
+
+    def _cannot_encode(self, error: Exception) -> InvalidArgument:
+        return InvalidArgument(f"the new state of {self.key.shown} cannot be encoded: {error}")
 
     # Entries
 
@@ -253,19 +209,6 @@ class StateView(State):
             await self.wait_until_durable()
         await self.key.load()
 
-    def transaction(self) -> Changes | None:
-        """Return the changes of the open transaction, if the current context belongs to it."""
-        return self._changes if current.get() is self._owner else None
-
-    def sees_pending(self) -> bool:
-        """Return whether the current context reads pending commits. If so, all that it reveals waits for them."""
-        context = current.get()
-        return context is not None and context.barrier is not None
-
-    def head(self) -> Head:
-        """Return the head that the current context reads."""
-        return self.key.latest if self.key.queue and self.sees_pending() else self.key.committed
-
     # Writing in the current context: prepare(), edit(), save()
 
     async def prepare(
@@ -286,22 +229,18 @@ class StateView(State):
                 self.mark_stale()
             raise
 
-    def edit(self) -> Changes:
-        """Return the changes to which a write is added. Raises the reason if the write is refused."""
-        context = current.get()
+    def _check_write(self, context: Context | None) -> None:
+        """Raise the reason if a write is refused."""
         refusal = (context.refusal if context is not None else None) or self.refusal
         if refusal is not None:
             self.mark_stale()
             raise type(refusal)(*refusal.args)
         if self.eraser is not None and context is not self.eraser[0]:
             raise Rejected(f"{self.key.shown} has been erased, so this instance may not write any more")
-        if context is not None:
-            context.has_written = True
-            if context.is_read:
-                self.definition.warn_once(
-                    f"the @read {context.name}() has written, but reads overlap and may be repeated: make it a @call"
-                )
-        return self._changes if self._changes is not None and context is self._owner else Changes()
+        if context is not None and context.is_read:
+            self.definition.warn_once(
+                f"the @read {context.name}() has written, but reads overlap and may be repeated: make it a @call"
+            )
 
     async def save(self, changes: Changes) -> None:
         """Commit the result of :meth:`edit`, unless it is a transaction, which commits when its call returns."""
@@ -311,22 +250,6 @@ class StateView(State):
             except asyncio.CancelledError:  # the commit goes on, and the code after the write does not run
                 self.mark_stale()
                 raise
-
-    def _submit(self, changes: Changes) -> Batch:
-        batch = self.key.submit(changes, merge=self.definition.pipeline)
-        if batch is not self.pending:
-            self.pending = batch
-            batch.callbacks.insert(0, self._commit_ended)
-        for observer in self.definition.extensions.observers:
-            if (finish := observer.commit(self.definition.name)) is not None:
-                batch.callbacks.append(finish)
-        return batch
-
-    def _commit_ended(self, error: QuorateError | None) -> None:
-        if self.pending not in self.key.queue:
-            self.pending = None
-        if error is not None:
-            self.mark_stale()
 
     def mark_stale(self) -> None:
         """Have the instance replaced. An instance without stored state stays, because it has the only copy."""
@@ -339,24 +262,14 @@ class StateView(State):
 
     # Transactions
 
-    def begin(self, owner: Context) -> Changes:
-        """Collect the writes of an invocation until :meth:`commit` or :meth:`abort`."""
-        self._owner, self._changes, self._failures = owner, Changes(), self.key.failures
-        self.attempted_writes, self.key.transaction = 0, self._changes
-        return self._changes
+    def _find_stored(self, call_id: CallId) -> Awaitable[msgspec.Raw | None]:
+        return find_result(self.key, call_id)
 
-    def commit(self) -> None:
-        """Queue the changes of the transaction, and end it. If this raises, the transaction has to be aborted."""
-        assert self._owner is not None, "a transaction is open"
-        has_changes = bool(self._changes)
-        if has_changes and self._changes is not None:
-            if self._owner.refusal or self.refusal or self._failures != self.key.failures:
-                raise self.key.discarded()
-            if self.eraser is not None and self.eraser[0] is not self._owner:  # a task has erased the key meanwhile
-                raise self.key.discarded()
-            self._submit(self._changes)
-        self._owner.has_written = has_changes
-        self._end()
+    def _keep_apart(self, changes: Changes, result: Result) -> None:
+        changes.add(result_entry(result))
+
+    def _spill(self, changes: Changes, result: Result, results: tuple[Result, ...], now: float) -> Awaitable[None]:
+        return spill(self.key, changes, result, results, now)
 
     def abort(self) -> None:
         """Drop the changes of the transaction. Tasks that the call leaves behind cannot write a part of it later."""
@@ -368,12 +281,6 @@ class StateView(State):
         if self._changes or self.attempted_writes:
             self.mark_stale()
         self._end()
-
-    def _end(self) -> None:
-        self._owner = self._changes = self.key.transaction = None
-        if self._ended is not None:
-            self._ended.set()
-            self._ended = None
 
     async def wait_until_durable(self) -> None:
         """Wait for the writes of other contexts that the instance's attributes may show. Raises if they are dropped."""

@@ -13,27 +13,24 @@ import itertools
 import math
 import os
 from collections.abc import Callable
-from typing import Final, Protocol, TypeAlias, final
+from typing import Final, TypeAlias, final
 
+from quorate.app.core._core import BasePeer, Deadlines
 from quorate.app.transport.budget import Budget
-from quorate.app.transport.deadlines import Deadlines
+from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.waiting import wait_for
 from quorate.app.transport.wire import (
-    CLOSE_SECONDS,
     PING,
     VERSION,
     Call,
     Cancel,
     Challenge,
-    Connection,
     Credit,
     End,
     Greeting,
-    HandOver,
     Hello,
     Message,
-    Publish,
     Reply,
     compute_proof,
 )
@@ -53,35 +50,15 @@ Answer: TypeAlias = "Message | QuorateError | None"
 """A message; an error if the connection has ended; None if there was no answer in time."""
 
 
-class Channel(Protocol):
-    """The way to a worker: a connection, or the host in this process."""
-
-    open: bool
-
-    def send(self, message: Message, *, now: bool = False) -> None:
-        """Send a message. Raises an error only if it was not sent. ``now``: do not wait for other messages to send with
-        it."""
-
-    def close(self) -> None:
-        """Close the channel."""
-
-
 @final
-class Peer:
+class Peer(BasePeer):
     """A worker as its callers see it, with the calls in flight on it."""
 
     def __init__(self, name: str, address: str, deadlines: Deadlines) -> None:
+        super().__init__(deadlines)
         self.name: Final = name
         self.address: Final = address
-        self.channel: Channel | None = None
-        self._deadlines = deadlines
-        self._earliest = math.inf
-        """No call in flight has an earlier deadline."""
-        self._calls: dict[int, tuple[asyncio.Future[Answer], float]] = {}
         self._streams: dict[int, Callable[[Answer], None]] = {}
-        self._numbers = itertools.count(1)
-        self._is_busy = False
-        """Whether the last answers arrived together. If so, the next calls are probably made together too."""
         self.silent_ticks = 0
         self._has_told = False
 
@@ -95,7 +72,7 @@ class Peer:
             self.silent_ticks += 1
             if self.silent_ticks == PING_TICKS:
                 with contextlib.suppress(Overloaded):  # then enough requests wait for an answer
-                    self.channel.send(Call(next(self._numbers), PING, b"", 0, 0, 0.0, b""))
+                    self.channel.send(Call(self._next_id(), PING, b"", 0, 0, 0.0, b""))
 
     @property
     def is_silent(self) -> bool:
@@ -112,27 +89,9 @@ class Peer:
     def _ended(self) -> Unreachable:
         return Unreachable(f"the connection with the worker {self.name} has ended")
 
-    def ask(self, message: Call | Publish | HandOver, deadline: float) -> asyncio.Future[Answer]:
-        """Send a message that has one answer, which is None after the deadline. Raises an error only if it was not
-        sent."""
-        message.id = id = next(self._numbers)
-        future: asyncio.Future[Answer] = asyncio.Future(loop=self._deadlines.loop)
-        self._calls[id] = (future, deadline)
-        try:
-            if self.channel is None or not self.channel.open:
-                raise self._ended()
-            self.channel.send(message, now=len(self._calls) == 1 and not self._is_busy)
-        except BaseException:
-            del self._calls[id]
-            raise
-        if deadline < self._earliest:
-            self._earliest = deadline
-            self._deadlines.add(deadline, Peer._expire, self)
-        return future
-
     def open(self, message: Call, answered: Callable[[Answer], None]) -> None:
         """Start a stream. Its answers are passed to ``answered`` until it ends."""
-        message.id = id = next(self._numbers)
+        message.id = id = self._next_id()
         self._streams[id] = answered
         try:
             self.tell(message)
@@ -162,26 +121,17 @@ class Peer:
         if self._calls:
             self._deadlines.add(self._earliest, Peer._expire, self)
 
-    def received(self, messages: list[Message]) -> None:
-        """Handle the answers of the worker."""
-        self._is_busy = len(messages) > 1
-        calls = self._calls
-        for message in messages:
-            waiting = calls.pop(message.id, None)
-            if waiting is not None:
-                try:
-                    waiting[0].set_result(message)
-                except asyncio.InvalidStateError:
-                    pass  # its caller has just been cancelled
-            elif isinstance(message, End) and not message.id:
-                self._end_all(Moved, f"the worker {self.name} has left")
-                if self.channel is not None:
-                    self.channel.close()
-            elif message.id in self._streams:
-                self._streams[message.id](message)
-                if not isinstance(message, Reply):
-                    del self._streams[message.id]
-            # Otherwise its caller does not wait any more.
+    def _receive_other(self, message: Message) -> None:
+        """Handle a message that answers no open call."""
+        if isinstance(message, End) and not message.id:
+            self._end_all(Moved, f"the worker {self.name} has left")
+            if self.channel is not None:
+                self.channel.close()
+        elif message.id in self._streams:
+            self._streams[message.id](message)
+            if not isinstance(message, Reply):
+                del self._streams[message.id]
+        # Otherwise its caller does not wait any more.
 
     def lost(self) -> None:
         """Fail all calls, because the connection has ended and their outcome is unknown."""

@@ -20,8 +20,9 @@ from quorate.app.hosting.delivery import MESSAGE_SECONDS
 from quorate.app.hosting.outbox import RETRY, WAIT_SECONDS
 from quorate.app.hosting.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
 from quorate.app.hosting.trials import next_step, worker_lost
+from quorate.app.model.call_id import fingerprint
 from quorate.app.model.codec import ENCODING_ERRORS
-from quorate.app.model.context import current, fingerprint
+from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
 from quorate.app.model.headers import current_headers

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.hosting.capacity import THREADS
+from quorate.app.core._core import THREADS
 from quorate.app.hosting.host import Host
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources

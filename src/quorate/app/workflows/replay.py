@@ -19,8 +19,9 @@ from typing import Any, Final, NamedTuple, NoReturn, final
 import msgspec
 
 from quorate.app.calling.reference import Calls, Reference, target_of
+from quorate.app.model.call_id import fingerprint
 from quorate.app.model.clock import Clock
-from quorate.app.model.context import Context, Runtime, current, fingerprint
+from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.headers import current_headers
 from quorate.app.model.methods import Method
 from quorate.app.model.slots import place_of

@@ -7,8 +7,8 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import TooLarge
 from quorate.app.model.clock import Clock
-from quorate.app.state.key import TooLarge
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.view import StateView

@@ -1,0 +1,1 @@
+"""The compiled path of a call. ``_core.pyx`` has the map."""

@@ -1,0 +1,79 @@
+# distutils: language = c++
+"""Everything that a successful call passes through, in the order in which it does.
+
+::
+
+    references.pxi   at() finds the slot of a key; a method encodes its arguments
+    outgoing.pxi     the call is numbered, routed to the slot's owner, and entered in the table of open calls
+    frames.pxi       messages share frames
+    dispatching.pxi  the worker finds the slot and the activation
+    capacity.pxi     the worker has room for it
+    turns.pxi        the key is free
+    tasks.pxi        the first step runs without a task of its own
+    invocation.pxi   the life of the call: one state machine, from its start to its answer
+    values.pxi       its code reads the cached value, and its writes join the transaction
+    results.pxi      a repeated call finds its first result
+    commits.pxi      the changes make a new head, and wait for their commit
+    groups.pxi       the commits of many keys share a transaction of the cluster
+
+A class named ``Base...`` has one subclass in Python, which adds what a successful call does not need: errors, waiting,
+moves and retries. The base calls those methods by name.
+
+This module imports only records, which do not import it, so every folder of the framework may use it. An object belongs
+to one event loop, and only that loop's thread changes it. All times are seconds of ``time.monotonic()``.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.contextvars cimport PyContext_Copy, PyContext_Enter, PyContext_Exit, PyContextVar_Set, get_value
+from cpython.object cimport PyObject, PyObject_Call, PyTypeObject
+from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT
+from cpython.time cimport monotonic
+from libc.math cimport INFINITY
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.string cimport memcpy
+from libcpp.algorithm cimport nth_element
+from posix.unistd cimport getpid
+
+import asyncio
+import itertools
+import types
+import typing
+from asyncio.tasks import _enter_task, _leave_task
+from collections import OrderedDict, deque
+from threading import get_ident
+
+import msgspec
+
+from quorate.app.model.clock import FOREVER_SECONDS, to_seconds
+from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.model.headers import current_headers
+from quorate.app.model.variable import current
+from quorate.app.transport.failures import encode_error
+from quorate.app.transport.wire import Extra, decode_messages, encode_message
+from quorate.errors import CallFailed, LimitExceeded, Overloaded, QuorateError, Rejected
+from quorate.limits import VALUE_BYTES_MAX
+from quorate.ring import hash64
+from quorate.store import commands
+
+# Names of other modules that every call needs, without the lookup of a global.
+cdef object RAW = msgspec.Raw
+cdef object FUTURE = asyncio.Future
+cdef object HEADERS = current_headers
+
+include "records.pxi"
+include "steps.pxi"
+include "deadlines.pxi"
+include "context.pxi"
+include "frames.pxi"
+include "references.pxi"
+include "outgoing.pxi"
+include "capacity.pxi"
+include "commits.pxi"
+include "groups.pxi"
+include "values.pxi"
+include "results.pxi"
+include "invocation.pxi"
+include "tasks.pxi"
+include "turns.pxi"
+include "dispatching.pxi"

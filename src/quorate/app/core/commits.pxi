@@ -1,0 +1,268 @@
+# From the changes of a key to its commit. state/key.py explains the queue of commits.
+
+cdef enum:
+    COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
+    FORMAT_2_FIELDS = 9
+
+cdef object ENCODE = msgspec.msgpack.Encoder().encode
+cdef object REPLACE = msgspec.structs.replace
+
+
+class TooLarge(LimitExceeded):
+    """A commit that would not fit into an empty store either."""
+
+
+def encode_head(Head head not None):
+    """Return the bytes of a head; empty if nothing has to be stored. See ``state/head.py``."""
+    return bytes_of(head)
+
+
+cdef bytes bytes_of(Head head):
+    if head.incarnation or head.series or head.written_by or head.indexed:
+        return b"\x03" + ENCODE(head)
+    if head.sent or head.generations or head.spilled_until:
+        return b"\x02" + ENCODE(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
+    if head.has_sweep or head.has_bundle:
+        return ENCODE(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
+    value, results = head.value, head.results
+    return ENCODE((head.schema, value, results)) if value or results else b""
+
+
+cdef class BaseChanges:
+    """Writes of one key that are stored together."""
+
+    cdef public dict entries
+    cdef public dict fields  # new values for fields of the head
+    cdef public dict generations
+    cdef public list messages
+    cdef public int delivered
+    cdef public bint may_use_reserve  # whether a full store should accept the changes although they delete nothing
+    cdef public bint is_write  # whether a change of entries postpones expiry; one of the value, or a message, does
+    cdef public int64_t incarnation  # the new one, if the changes erase the key
+
+    def __cinit__(self):
+        self.entries, self.fields, self.generations, self.messages = {}, {}, {}, []
+
+    def __init__(self, /, *entries, **fields):
+        cdef Entry entry
+        self.fields = fields
+        for entry in entries:
+            self.entries[entry.kind, entry.name] = entry
+
+    def __bool__(self):
+        return bool(self.fields or self.entries or self.messages)
+
+    def add(self, Entry entry not None):
+        """Write or delete an entry."""
+        self.entries[entry.kind, entry.name] = entry
+
+    @property
+    def is_deletion(self):
+        """Whether the changes remove data, and add nothing but the records of that."""
+        return self.only_deletes()
+
+    cdef bint only_deletes(self) except -1:
+        if self.fields.get("value") or self.messages:
+            return False
+        if self.may_use_reserve:
+            return True
+        cdef Entry entry
+        cdef bint deletes = "value" in self.fields
+        for entry in self.entries.values():
+            if entry.value is not None and entry.kind in ("item", "reminder"):
+                return False
+            deletes = deletes or entry.value is None or entry.kind == "sweep"
+        return deletes
+
+    cpdef Py_ssize_t growth(self) except -1:
+        """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
+        cdef tuple results = self.fields.get("results", ())
+        last = results[len(results) - 1] if results else None
+        return len(ENCODE((self.fields.get("value"), last, self.generations, self.fields.get("indexed")))) + COUNTER_BYTES
+
+    def apply(self, address, Head head not None):
+        """Return the new head, and add the entries that follow from it."""
+        return self.new_head(address, head)
+
+    cdef Head new_head(self, object address, Head head):
+        if self.incarnation:
+            head = self._apply_erase(head)
+        if self.generations:
+            self.fields["generations"] = (head.generations or {}) | self.generations
+        if self.messages or self.delivered:
+            self._apply_messages(address, head)
+        if not self.fields:
+            return head
+        head = PyObject_Call(REPLACE, (head,), self.fields)
+        return head if head.value or head.has_sweep else self._add_sweep(head)
+
+
+@cython.final
+cdef class Batch:
+    """One commit that is in flight or waits for its turn."""
+
+    cdef readonly Head head
+    cdef readonly bytes data  # of the new head; one that further changes may replace is encoded only when it is sent
+    cdef readonly dict entries
+    cdef readonly Py_ssize_t size
+    cdef readonly bint is_open
+    cdef readonly list callbacks  # state views, invocations, futures, and functions that take the error or None
+    cdef bint writes_head, is_deletion
+
+    def wait(self):
+        """Return a future that is done when the pending batch is durable, or has its error."""
+        future = FUTURE()
+        self.callbacks.append(future)
+        return future
+
+    cpdef finish(self, error):
+        """Tell all who wait that the commit has ended."""
+        for callback in self.callbacks:
+            if isinstance(callback, BaseInvocation):
+                (<BaseInvocation>callback).committed(error)
+            elif isinstance(callback, BaseStateView):
+                (<BaseStateView>callback).committed(error)
+            elif not isinstance(callback, FUTURE):
+                callback(error)
+            elif callback.done():
+                pass
+            elif error is None:
+                callback.set_result(None)
+            else:
+                callback.set_exception(LimitExceeded(*error.args) if isinstance(error, TooLarge) else error)
+
+
+cdef class BaseKeyState:
+    """The head of one key, and the queue of its commits."""
+
+    cdef readonly object slot, address
+    cdef readonly str shown
+    cdef public int users
+    cdef public bint is_loaded
+    cdef public Head committed  # the durable head
+    cdef public Head latest  # the head after all pending commits
+    cdef public Py_ssize_t size  # of the latest head in bytes, or more if changes were merged into it
+    cdef public int64_t failures  # of commits; whatever was read before this number last changed may be wrong
+    cdef readonly int64_t submits  # while this number stays the same, what a sweep has read is still true
+    cdef public list queue
+    cdef public BaseChanges transaction  # of the running idempotent call
+    cdef public object map_readers
+    cdef public object _version
+    cdef object store
+    cdef Window window
+    cdef double sent_at
+
+    def __init__(self, slot, address, str shown, Head head not None):
+        self.slot, self.address, self.shown, self.committed, self.latest = slot, address, shown, head, head
+        self.store, self.window, self.queue, self._version = slot.storage.store, slot.storage.window, [], 0
+
+    def submit(self, BaseChanges changes not None, *, bint merge=False):
+        """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
+
+        Raises LimitExceeded, or InvalidArgument for a value that an index cannot take, and changes nothing then.
+        """
+        return self.accept(changes, merge)
+
+    cdef Batch accept(self, BaseChanges changes, bint merge):
+        assert self.is_loaded, "a commit needs the version of the key"
+        cdef bint was_idle = not self.queue
+        cdef Batch batch
+        cdef Py_ssize_t growth = -1
+        slot = self.slot
+        self.submits += 1
+        slot.is_tidy = False
+        if slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
+            self._add_fields(changes)
+        if slot.indexer is not None and "value" in changes.fields:
+            slot.indexer.update(self.latest, changes, self.shown)
+        cdef Head head = changes.new_head(self.address, self.latest)
+        if changes.entries and len(changes.entries) > <Py_ssize_t>self.store.entries_max:
+            batch = self._bundle(head, changes)
+        else:
+            if not was_idle and self.last_batch().is_open:
+                growth = changes.growth()
+            batch = self.enqueue(head, changes.entries, changes.only_deletes(), growth)
+        if was_idle and merge:
+            asyncio.get_running_loop().call_soon(self._send)
+        elif was_idle:
+            self.send()
+        return batch
+
+    cdef inline Batch last_batch(self):
+        return self.queue[len(self.queue) - 1] if self.queue else None
+
+    def _enqueue(self, Head head not None, dict entries not None, bint is_deletion):
+        return self.enqueue(head, entries, is_deletion, -1)
+
+    cdef Batch enqueue(self, Head head, dict entries, bint is_deletion, Py_ssize_t growth):
+        """Add to the last batch, or to a new one. ``growth`` bounds that of the head, unless it is negative."""
+        cdef Py_ssize_t size_max = <Py_ssize_t>self.store.value_max // 2, size = 0
+        cdef Batch batch = self.last_batch()
+        cdef bytes data = None
+        cdef Entry entry
+        cdef bint is_new = head is not self.latest
+        for entry in entries.values():
+            size += len(entry.value or b"")
+        if is_new:
+            if batch is not None and growth >= 0 and batch.size + size + self.size + growth <= size_max:
+                self.size += growth
+            else:
+                data = bytes_of(head)
+                self.size = len(data)
+            self.latest = head
+        if (
+            batch is None
+            or not batch.is_open
+            or len(batch.entries) + len(entries) > <Py_ssize_t>self.store.entries_max
+            or batch.size + size + self.size > size_max
+        ):
+            batch = Batch.__new__(Batch)
+            batch.head, batch.entries, batch.callbacks, batch.is_deletion = head, {}, [], True
+            self.queue.append(batch)
+        if is_new:
+            batch.head, batch.data, batch.writes_head = head, data, True
+        if entries:
+            batch.entries.update(entries)
+        batch.size += size
+        batch.is_deletion &= is_deletion
+        batch.is_open = self.size <= size_max  # a head that may be refused takes no other change with it
+        return batch
+
+    def _send(self):
+        self.send()
+
+    cdef send(self):
+        cdef Batch batch = self.queue[0]
+        batch.is_open = False
+        if batch.writes_head and batch.data is None:
+            batch.data = bytes_of(batch.head)
+        entries = list(batch.entries.values()) if batch.entries else []
+        commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
+        self.sent_at = self.window.begin()
+        try:
+            future = self.store.commit(commit)
+            if type(future) is not FUTURE:
+                future = asyncio.ensure_future(future)
+        except Exception as error:
+            future = FUTURE()
+            future.set_exception(error)
+        future.add_done_callback(self._receive)
+
+    def _receive(self, future):
+        cdef Batch batch = self.queue.pop(0)
+        self.window.end(self.sent_at, True)
+        if self.map_readers:
+            self._tell_readers(batch)
+        try:
+            self._version = future.result()
+        except (Exception, asyncio.CancelledError) as error:
+            self._fail(batch, error)
+        else:
+            self.committed = batch.head
+            if self.queue:
+                self.send()
+            if batch.entries:
+                self._note_stored(batch.entries)
+            batch.finish(None)
+        if not self.users:
+            self._forget_if_unused()

@@ -1,0 +1,88 @@
+# Commits of many keys as one transaction of the cluster. state/cluster.py has the names of the rows.
+
+cdef object COMPARE = commands.compare, DO_PUT = commands.do_put, DO_DELETE = commands.do_delete
+
+GROUP_BYTES_MAX = 128 * 1024
+
+
+cdef class BaseClusterStore:
+    """Collects commits into groups. A request is a tuple of a commit, its timeout, and the future of its version."""
+
+    cdef readonly object _requests
+    cdef readonly set _transactions  # in flight
+    cdef public bint _is_flush_due
+    cdef public bint _is_busy  # whether the last commits came together; if so, the next ones probably do too
+    cdef object loop, core
+
+    def __init__(self, core):
+        self.core, self.loop, self._requests, self._transactions = core, asyncio.get_running_loop(), deque(), set()
+
+    def _timeout(self):
+        return self.timeout()
+
+    cdef double timeout(self) except? -1:
+        """Return the client's timeout, or the time that the running call has left if that is longer."""
+        cdef Context context = current_context()
+        cdef double usual = self.core.timeout
+        if context is None or context.deadline is None:
+            return usual
+        return max(<double>context.deadline - read_clock(), usual)
+
+    def commit(self, Commit commit not None):
+        """See :class:`StateStore`."""
+        future = FUTURE(loop=self.loop)
+        self._requests.append((commit, self.timeout(), future))
+        if self._is_flush_due:
+            pass
+        elif self._transactions or self._is_busy:
+            self._is_flush_due = True
+            self.loop.call_soon(self._flush)
+        else:  # a single commit does not wait for others
+            self._flush()
+        return future
+
+    def _next_group(self, Py_ssize_t operations_max):
+        cdef dict group = {}
+        cdef Commit commit
+        cdef Address address
+        cdef Entry entry
+        cdef Py_ssize_t operations = 0, size = 0, size_max = GROUP_BYTES_MAX, key_size
+        while self._requests:
+            commit = self._requests[0][0]
+            address, entries = commit.address, commit.entries
+            key, key_size = (address.component, address.key), len(address.key)
+            operations += 2 + len(entries)  # the claim and the head
+            size += len(commit.head or b"") + key_size
+            for entry in entries:
+                size += len(entry.value or b"") + len(entry.name) + key_size
+            if group and (operations > operations_max or size > size_max or key in group):
+                break
+            group[key] = self._requests.popleft()
+        return list(group.values())
+
+    def _encode(self, list group not None, fence, head_folder, entry_row, encode_entry):
+        """Return the conditions, the writes and the timeout of a group. The functions are those of the layout."""
+        cdef list conditions = [], writes = []
+        cdef Commit commit
+        cdef Address address
+        cdef Entry entry
+        cdef double timeout = 0.0
+        cdef bytes prefix = self.core.prefix
+        for request in group:
+            commit, timeout = request[0], max(timeout, <double>request[1])
+            address, data = commit.address, commit.head
+            head = head_folder(prefix, address.component) + address.key
+            conditions.append(fence(prefix, address.component, address.slot, commit.epoch))
+            conditions.append(COMPARE(head, "mod_revision", "==", commit.version))
+            if data is not None:
+                writes.append(DO_PUT(head, data) if data else DO_DELETE(head))
+            for entry in commit.entries:
+                row = prefix + entry_row(address, entry.kind, entry.name)
+                writes.append(DO_DELETE(row) if entry.value is None else DO_PUT(row, encode_entry(entry)))
+        return conditions, writes, timeout
+
+    def _acknowledge(self, list group not None, revision):
+        cdef Commit commit
+        for commit, _, future in group:
+            if not future.done():
+                future.set_result(commit.version if commit.head is None else revision if commit.head else 0)

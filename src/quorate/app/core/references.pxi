@@ -1,0 +1,113 @@
+# From Cart.at("anna").add(item) to the bytes of a key, its slot, and the encoded arguments.
+
+cdef enum:
+    KEY_SIZE_MAX = 1024
+
+cdef Py_ssize_t ARGUMENTS_SIZE_MAX = VALUE_BYTES_MAX + 32_768  # the largest value and some more
+cdef double FOREVER = FOREVER_SECONDS
+cdef object HASH = hash64
+
+KEY_BYTES_MAX, ARGUMENTS_BYTES_MAX = KEY_SIZE_MAX, ARGUMENTS_SIZE_MAX
+
+
+cdef extern from "<pthread.h>":
+    int pthread_atfork(void (*before)() noexcept, void (*in_parent)() noexcept, void (*in_child)() noexcept)
+
+cdef int process = getpid()  # asking each time is a system call
+
+
+cdef void note_fork() noexcept:
+    global process
+    process = getpid()
+
+
+pthread_atfork(NULL, NULL, note_fork)
+
+
+cpdef uint64_t slot_of(key, uint64_t slots) except? 0:
+    """Return the slot of a key among so many. Stored data depends on this function, so it must never change."""
+    return (<uint64_t>HASH(key) >> 32) * slots >> 32
+
+
+def find_runtime(list running not None, search):
+    """Return the runtime of an app that runs once in this process, and otherwise what ``search`` returns."""
+    if len(running) == 1 and <int>(only := running[0]).process == process:
+        return only.runtime
+    return search()
+
+
+cdef class BaseMethod:
+    """The codecs of a method, and what callers and workers ask about it in every call."""
+
+    cdef public str component, name, kind, path
+    cdef public object timeout, function, signature
+    cdef public list keywords, _names
+    cdef public bint is_read, is_cast, is_stream, is_exactly_once
+    cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
+
+    def encode_arguments(self, tuple arguments, dict named):
+        """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""
+        return self.pack(arguments, named)
+
+    cdef bytes pack(self, tuple arguments, dict named):
+        cdef bytes data
+        if named or len(arguments) != len(self._names):
+            arguments = self._bind(arguments, named)
+        try:
+            data = self._encode_arguments(arguments)
+        except ENCODING_ERRORS as error:
+            raise self._cannot_encode(error) from None
+        if len(data) > ARGUMENTS_SIZE_MAX:
+            raise self._too_long(len(data))
+        return data
+
+    def decode_result(self, data):
+        """Decode a result into the annotated type. Raises CallFailed otherwise, because the method has run."""
+        return self.unpack(data)
+
+    cdef object unpack(self, object data):
+        try:
+            return self._decode_result(data)
+        except msgspec.DecodeError as error:
+            raise self._misfit(error) from None
+
+
+cdef class BaseDefinition:
+    """Makes the references to a component."""
+
+    cdef public object app
+    cdef public object _text_slots  # the number of slots if the keys are text, or else None
+    cdef public object _app_extensions
+
+    def reference(self, key, timeout, node="", worker="", idempotency_key=None):
+        """Return the reference for :meth:`Component.at`."""
+        is_usual = self._text_slots is not None and type(key) is str and idempotency_key is None
+        if is_usual and not node and not worker and (<str>key).isascii() and len(<str>key) <= KEY_SIZE_MAX:
+            data = (<str>key).encode()
+            slot = slot_of(data, self._text_slots)
+        else:
+            data, slot = self._locate(key, node, worker, idempotency_key)
+        cdef Context context = current_context()
+        if context is not None and context.runtime.extensions is self._app_extensions:
+            runtime = context.runtime
+        else:
+            runtime = self.app.runtime()
+        if type(timeout) is int and 0 <= timeout <= 86_400:
+            timeout = <double>timeout
+        elif type(timeout) is not float or not 0.0 <= <double>timeout < FOREVER:
+            timeout = to_seconds(timeout, "timeout", may_be_infinite=True)
+        return runtime.reference(self, data, slot, timeout, idempotency_key)
+
+
+cdef class BaseReference:
+    """The target of calls."""
+
+    cdef public object definition, caller, key, slot, idempotency_key
+    cdef public double timeout
+
+    def __init__(self, definition, caller, key, slot, double timeout, idempotency_key):
+        self.aim(definition, caller, key, slot, timeout, idempotency_key)
+
+    cdef inline void aim(self, definition, caller, key, slot, double timeout, idempotency_key) noexcept:
+        self.definition, self.caller, self.key, self.slot = definition, caller, key, slot
+        self.timeout, self.idempotency_key = timeout, idempotency_key

@@ -1,0 +1,98 @@
+# Starts invocations, each with clean context variables. This is the only file that depends on asyncio's internals.
+#
+# Many calls return without waiting, and even an eager task costs a large part of such a call. So the first step of an
+# invocation runs at once, in the name of a spare task: asyncio.current_task() and timeouts work as usual. If the
+# invocation has to wait, the spare becomes its task for good. asyncio documents the two functions that allow this under
+# "Task lifetime support".
+
+cdef object ENTER_TASK = _enter_task, LEAVE_TASK = _leave_task
+
+
+@cython.final
+cdef class Spare(Awaitable):
+    """The coroutine of a spare task: it idles until it adopts an invocation that has made its first step."""
+
+    cdef BaseInvocation invocation
+    cdef object variables  # the context variables of the adopted invocation
+    cdef object idle  # the future for which the task waits until then
+    cdef object first  # what the first step has yielded
+    cdef bint has_first
+
+    cdef object step(self, object value, object error):
+        if self.variables is None:
+            if error is None:
+                return self.hand_to_task(self.idle)
+            self.awaiting = None
+            self.idle.cancel()
+            raise error
+        if self.has_first:
+            first, self.first, self.has_first = self.first, None, False
+            if error is None or (asyncio.isfuture(first) and first.cancel()):  # as Task.cancel() does
+                return self.hand_to_task(first)
+        cdef BaseInvocation invocation = self.invocation
+        invocation.resumed_at = read_clock()
+        PyContext_Enter(self.variables)
+        try:
+            value = invocation.step(value, error)
+        finally:
+            PyContext_Exit(self.variables)
+        self.awaiting = invocation.awaiting
+        if self.awaiting is not None:
+            invocation.resumed_seconds += read_clock() - invocation.resumed_at
+        return value
+
+    cdef object hand_to_task(self, object awaited):
+        if asyncio.isfuture(awaited):
+            awaited._asyncio_future_blocking = True  # as Future.__await__ sets it; another task may have reset it
+        self.awaiting = True
+        return awaited
+
+    def __getattr__(self, str name):
+        """Debuggers and AnyIO inspect the coroutine of a task."""
+        if self.invocation is None or not name.startswith("cr_"):
+            raise AttributeError(name)
+        return getattr(self.invocation.awaiting, name)
+
+
+make_awaitable(Spare)
+
+
+@cython.final
+cdef class Starter:
+    """Runs the first steps of a worker's invocations, each in a copy of ``variables``."""
+
+    cdef readonly object task  # of the spare
+    cdef Spare spare
+    cdef object loop, variables
+
+    def __init__(self, loop, variables):
+        self.loop, self.variables = loop, variables
+
+    cdef object start(self, BaseInvocation invocation):
+        """Return the task of the invocation, or None if it has ended in its first step. No task may be running."""
+        cdef Spare spare = self.spare
+        if spare is None or spare.idle.done():
+            spare = self.spare = Spare.__new__(Spare)
+            spare.idle = self.loop.create_future()
+            self.task = self.variables.copy().run(asyncio.Task, spare, loop=self.loop, name="quorate.app invocation")
+        task, variables, spare.invocation = self.task, PyContext_Copy(self.variables), invocation
+        cdef Py_ssize_t references = Py_REFCNT(task)
+        ENTER_TASK(self.loop, task)
+        try:
+            PyContext_Enter(variables)
+            try:
+                awaited = invocation.step(None, None)
+            finally:
+                PyContext_Exit(variables)
+        finally:
+            LEAVE_TASK(self.loop, task)
+        if invocation.awaiting is None:
+            spare.invocation = None
+            if Py_REFCNT(task) != references:  # the code has kept its task, and might cancel it later
+                spare.idle.cancel()
+            return None
+        spare.variables, spare.first, spare.has_first = variables, awaited, True
+        if not spare.idle.done():
+            spare.idle.set_result(None)
+        self.spare = self.task = None
+        return task

@@ -1,0 +1,200 @@
+# The cached value of a key, and the transaction of a call. state/view.py explains what a write does in which context.
+
+cdef object ANY = typing.Any
+cdef object NOT_READY = object()
+
+MUST_WAIT = NOT_READY
+
+
+cdef class BaseStateView:
+    """The state of a key as one instance sees it."""
+
+    cdef readonly BaseKeyState key
+    cdef readonly object definition
+    cdef public object refusal  # why this instance may not write any more
+    cdef public object eraser  # a tuple of the context that has erased the key; another could write the state back
+    cdef public int attempted_writes  # since the transaction began; one that raised counts as dropped
+    cdef public tuple _memory  # the value of a component with state="memory"
+    cdef public object _read_as  # the type as which the value was read; False once this instance has replaced it
+    cdef public object _ended  # an event for the end of the transaction
+    cdef readonly object _expected  # the type that the last get() asked for
+    cdef readonly Batch pending  # the last commit of this instance, until it has ended
+    cdef readonly BaseChanges _changes
+    cdef readonly Context _owner
+    cdef object changes_class, cls, checks, clock
+    cdef object decode  # for the expected type
+    cdef list observers
+    cdef int64_t failures
+    cdef bint is_stored, is_pipelined
+
+    def __init__(self, BaseKeyState key not None, definition, changes_class):
+        self.key, self.definition, self.changes_class, self.cls = key, definition, changes_class, definition.cls
+        self.checks, self.observers = definition.extensions.checks, definition.extensions.observers
+        self.is_stored, self.is_pipelined = definition.state == "store", definition.pipeline
+        self._memory, self._expected, self.clock = (), ANY, key.slot.storage.clock
+
+    # The value
+
+    def _get(self, type, default, bint has_waited):
+        """Return the value, or MUST_WAIT if ``prepare_read`` has to be awaited first."""
+        cdef BaseChanges changes = None
+        cdef Head head
+        cdef tuple value
+        if type is not self._expected:
+            self._expected, self.decode = type, None
+        if not self.is_stored and self._is_in_memory():
+            schema, value = self.cls.schema, self._memory
+        else:
+            if self._changes is not None and get_value(CURRENT) is self._owner:
+                changes = self._changes
+            elif not has_waited and (self._changes or self.pending is not None):
+                return NOT_READY
+            if not (self.key.is_loaded or has_waited):
+                return NOT_READY
+            if changes is not None and "value" in changes.fields:
+                schema, value = changes.fields["schema"], changes.fields["value"]
+            else:
+                head = self.visible_head()
+                schema, value = head.schema, head.value
+        if not value:
+            return default
+        if schema != self.cls.schema:
+            return self._convert(schema, value[0], type)
+        if self.decode is None:
+            self.decode = self.definition.extensions.codec.decoder_for(type).decode
+        try:
+            result = self.decode(value[0])
+        except msgspec.DecodeError as error:
+            raise self._misfit(schema, type, error) from None
+        if self._read_as is not False:
+            self._read_as = type
+        return result
+
+    def _put(self, value):
+        """Write the value. Return an awaitable if that has to wait, or else None."""
+        self.attempted_writes += 1
+        try:
+            data, misfit = <tuple?>self.checks.encode_state(value, self._expected)
+        except ENCODING_ERRORS as error:
+            raise self._cannot_encode(error) from None
+        if misfit:
+            self._warn_of_misfit(value, misfit)
+        read_as, self._read_as = self._read_as, False
+        if read_as and self.key.is_loaded and (stored := self.visible_head().value):
+            self.warn_of_dropped_fields(stored[0], read_as, data)
+        return self.write((RAW(data),), False)
+
+    def _write(self, tuple value not None, bint has_waited):
+        """Write a tuple of the encoded value, or delete the value. Return an awaitable if that has to wait."""
+        return self.write(value, has_waited)
+
+    cdef object write(self, tuple value, bint has_waited):
+        cdef BaseKeyState key = self.key
+        if not self.is_stored and self._is_in_memory():
+            self.open_changes()
+            self._memory = value
+            return None
+        if not has_waited and (
+            not key.is_loaded or (value and key.size + len(value[0]) > <Py_ssize_t>key.store.value_max // 2)
+        ):
+            return self._prepare_and_write(value)
+        schema = self.cls.schema
+        if value and (indexer := key.slot.indexer) is not None:
+            indexer.check(schema, value, key.shown)
+        cdef BaseChanges changes = self.open_changes()
+        changes.fields["schema"], changes.fields["value"] = schema, value
+        return None if changes is self._changes else self.save(changes)
+
+    # In the current context
+
+    def transaction(self):
+        """Return the changes of the open transaction, if the current context belongs to it."""
+        return self._changes if get_value(CURRENT) is self._owner else None
+
+    def sees_pending(self):
+        """Return whether the current context reads pending commits. If so, all that it reveals waits for them."""
+        return has_barrier()
+
+    def head(self):
+        """Return the head that the current context reads."""
+        return self.visible_head()
+
+    cdef Head visible_head(self):
+        return self.key.latest if self.key.queue and has_barrier() else self.key.committed
+
+    def edit(self):
+        """Return the changes to which a write is added. Raises the reason if the write is refused."""
+        return self.open_changes()
+
+    cdef BaseChanges open_changes(self):
+        cdef Context context = current_context()
+        if self.refusal is not None or self.eraser is not None or (
+            context is not None and (context.refusal is not None or context.is_read)
+        ):
+            self._check_write(context)
+        if context is not None:
+            context.has_written = True
+        if self._changes is not None and context is self._owner:
+            return self._changes
+        return BaseChanges.__new__(self.changes_class)
+
+    def _submit(self, BaseChanges changes not None):
+        return self.submit(changes)
+
+    cdef Batch submit(self, BaseChanges changes):
+        cdef Batch batch = self.key.accept(changes, self.is_pipelined)
+        if batch is not self.pending:
+            self.pending = batch
+            batch.callbacks.insert(0, self)
+        for observer in self.observers:
+            if (finish := observer.commit(self.definition.name)) is not None:
+                batch.callbacks.append(finish)
+        return batch
+
+    cdef committed(self, object error):
+        if self.pending not in self.key.queue:
+            self.pending = None
+        if error is not None:
+            self.mark_stale()
+
+    # Transactions
+
+    def begin(self, Context owner not None):
+        """Collect the writes of an invocation until :meth:`commit` or ``abort``."""
+        return self.begin_transaction(owner)
+
+    cdef BaseChanges begin_transaction(self, Context owner):
+        self._owner, self.failures, self.attempted_writes = owner, self.key.failures, 0
+        self._changes = self.key.transaction = BaseChanges.__new__(self.changes_class)
+        return self._changes
+
+    def commit(self):
+        """Queue the changes of the transaction, and end it. If this raises, the transaction has to be aborted."""
+        self.commit_transaction()
+
+    cdef commit_transaction(self):
+        if self._owner is None:
+            raise AssertionError("a transaction is open")
+        cdef bint has_changes = bool(self._changes)
+        if has_changes:
+            if self._owner.refusal is not None or self.refusal is not None or self.failures != self.key.failures:
+                raise self.key.discarded()
+            if self.eraser is not None and self.eraser[0] is not self._owner:  # a task has erased the key meanwhile
+                raise self.key.discarded()
+            self.submit(self._changes)
+        self._owner.has_written = has_changes
+        self.end_transaction()
+
+    def _end(self):
+        self.end_transaction()
+
+    cdef end_transaction(self):
+        self._owner = self._changes = self.key.transaction = None
+        if self._ended is not None:
+            self._ended.set()
+            self._ended = None
+
+
+cdef inline bint has_barrier() except -1:
+    cdef Context context = current_context()
+    return context is not None and context.barrier is not None
