@@ -1,7 +1,7 @@
 """Calls of components between two processes, and the pauses when slots move: `python bench/app.py`.
 
 These take turns with the calls: a bare asyncio echo that batches its writes as the framework does, plain durable puts,
-and xoscar and grpc.aio if they are installed. Three nodes on this machine store the state. The ratios need a quiet
+xoscar and grpc.aio if they are installed, and Ray with --ray. Three nodes on this machine store the state. The ratios need a quiet
 machine. On a busy one, look at the processor time, which is that of the caller and the worker together.
 
 With --distance 0.06, only moves are measured, and each request to the cluster takes 60 ms longer. The pauses then
@@ -32,6 +32,7 @@ from typing import Any, Final
 import quorate.app as q
 from common.output import machine, table
 from common.processes import BENCH, child, processor_seconds, receive, resident_bytes, send
+from peers.private_network import is_isolated, isolate_network
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 
@@ -217,6 +218,31 @@ async def xoscar_caller(address: str) -> Call:
     return lambda: actor.echo(PAYLOAD)
 
 
+@contextlib.contextmanager
+def ray_caller() -> Iterator[tuple[Call, int]]:
+    """Start Ray and an actor. Only call this in a private network, because Ray listens on all addresses."""
+    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+    ray = importlib.import_module("ray")
+
+    class Bench:
+        def echo(self, data: bytes) -> bytes:
+            return data
+
+        def pid(self) -> int:
+            return os.getpid()
+
+    with tempfile.TemporaryDirectory() as folder:
+        ray.init(
+            num_cpus=1, include_dashboard=False, logging_level="ERROR", object_store_memory=100 << 20,
+            _node_ip_address="127.0.0.1", _temp_dir=folder,
+        )  # fmt: skip
+        try:
+            actor = ray.remote(Bench).remote()
+            yield (lambda: actor.echo.remote(PAYLOAD)), ray.get(actor.pid.remote())
+        finally:
+            ray.shutdown()
+
+
 # Measurements
 
 
@@ -306,6 +332,8 @@ async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
         if importlib.util.find_spec("grpc") is not None:
             server = stack.enter_context(child([SCRIPT, "--grpc"]))
             kinds["grpc.aio"] = await stack.enter_async_context(grpc_caller(receive(server))), server.pid
+        if is_isolated():
+            kinds["Ray"] = stack.enter_context(ray_caller())
         for _ in range(rounds):
             for name, (call, pid) in kinds.items():
                 count = 25_600 if name in ("echo", "quorate.app", "encrypted") else 2_560  # the others are slower
@@ -546,7 +574,12 @@ def main() -> None:
         parser.add_argument("--distance", type=float, help="only measure moves, and add these seconds to each request")
         parser.add_argument("--json", action="store_true")
         parser.add_argument("--before", metavar="PYTHON", help="only measure calls, next to another build")
+        parser.add_argument(
+            "--ray", action="store_true", help="also measure Ray's actors; all runs in a private network"
+        )
         options = parser.parse_args()
+        if options.ray:
+            isolate_network()
         if options.before:
             print(compare(options.before, options.rounds))
             return

@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from private_network import isolate_network
+
 import quorate.app as q
 from quorate.testing import ProcessCluster
 
@@ -131,14 +133,6 @@ def print_row(name: str, values: list[float], form: str) -> None:
     print(f"| {name} | {statistics.median(values):{form}} | {min(values):{form}} to {max(values):{form}} |")
 
 
-def isolate_network() -> None:
-    """Start this program again with only a loopback device: Restate looks for updates even without telemetry."""
-    if os.environ.get("BENCH_NETWORK") != "private":
-        os.environ["BENCH_NETWORK"] = "private"
-        shell = ["sh", "-c", 'PATH=$PATH:/usr/sbin ip link set lo up && exec "$@"', "sh"]
-        os.execvp("unshare", ["unshare", "--map-root-user", "--net", *shell, sys.executable, *sys.argv])
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
@@ -147,7 +141,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
     options = parser.parse_args()
     if options.restate:
-        isolate_network()
+        isolate_network()  # Restate looks for updates even without telemetry
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     run = asyncio.run
     with contextlib.suppress(ImportError):

@@ -179,7 +179,7 @@ class Process:
                 epochs = msgspec.msgpack.decode(message.value) if isinstance(message, Reply) else ()
                 self.loop.call_soon(lambda: answered.done() or answered.set_result(epochs))
 
-        if receiver is not None and fate < 0.95:
+        if receiver is not None and receiver.membership is not None and fate < 0.95:
             simulation.handed_over += len(message.slots)
             delay = simulation.random.uniform(0.0, 3.0) if fate < 0.05 else 0.0
             receiver.loop.call_later(delay, receiver.membership.receive_slots, message, answer)

@@ -42,6 +42,9 @@ def is_model(cls: Any) -> bool:
     return main is not None and is_pydantic(cls) and main.BaseModel in cls.__mro__
 
 
+_is_model_class: Final = functools.lru_cache(maxsize=1024)(is_model)
+
+
 @functools.lru_cache(maxsize=1024)
 def _adapter(annotation: Any) -> Any:
     import pydantic
@@ -63,14 +66,14 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
     """Add what pydantic left out of a dump: it dumps for display, and hides data that has to be stored."""
     if type(dumped) in _SCALARS:
         return dumped
-    if is_model(type(dumped)):
+    if _is_model_class(type(dumped)):
         return dump(dumped, omit)
-    if is_model(type(value)):
+    if _is_model_class(type(value)):
         if value.__pydantic_root_model__:
             return _complete(value.root, dumped, omit)
         if isinstance(dumped, dict):
             return _complete_fields(value, dumped, omit)
-    if dataclasses.is_dataclass(value) and isinstance(dumped, dict):
+    if isinstance(dumped, dict) and dataclasses.is_dataclass(value):
         return _complete_fields(value, dumped, omit)
     if isinstance(dumped, dict):
         items = value if isinstance(value, dict) else {}
@@ -89,27 +92,36 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
 
 def _complete_fields(model: Any, dumped: dict[str, Any], omit: Omit | None) -> dict[str, Any]:
     values = _field_values(model)
-    given = getattr(model, "model_fields_set", values)
-    fields = getattr(model, "__pydantic_fields__", None)
     for name in getattr(model, "__pydantic_extra__", None) or ():
         if name in values:  # possible if the field has an alias
             raise ValueError(
                 f"the extra {name!r} of {type(model).__name__} would replace the field of that name: remove it, or "
                 "declare the model with extra='ignore' or 'forbid'"
             )
-    if fields is None:
-        for name in _excluded_fields(model.__class__):
-            dumped.setdefault(name, values[name])
-    for name, field in (fields or {}).items():
-        if field.default is None and values.get(name) is None and name not in given:
+    for name, may_be_unset, is_hidden in _special_fields(model.__class__):
+        if may_be_unset and values.get(name) is None and name not in getattr(model, "model_fields_set", values):
             dumped.pop(name, None)  # it stays unset, for updates with `exclude_unset`
-        elif name in values and (field.exclude or getattr(field, "exclude_if", None)):
+        elif is_hidden and name in values:
             dumped.setdefault(name, values[name])
+    if omit is None and _SCALARS.issuperset(map(type, dumped.values())):
+        return dumped
     return {
-        name: _complete(values.get(name), item, omit)
+        name: item if type(item) in _SCALARS else _complete(values.get(name), item, omit)
         for name, item in dumped.items()
         if omit is None or not omit(model, name)
     }
+
+
+@functools.lru_cache(maxsize=1024)
+def _special_fields(cls: Any) -> list[tuple[str, bool, bool]]:
+    """Return the fields whose default is None, or that pydantic may leave out, each with these two facts."""
+    fields = getattr(cls, "__pydantic_fields__", None)
+    if fields is None:
+        return [(name, False, True) for name in _excluded_fields(cls)]
+    facts = [
+        (name, one.default is None, bool(one.exclude or getattr(one, "exclude_if", 0))) for name, one in fields.items()
+    ]
+    return [(name, may_be_unset, is_hidden) for name, may_be_unset, is_hidden in facts if may_be_unset or is_hidden]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -147,7 +159,7 @@ def is_generated(record: Any, name: str) -> bool:
 
 
 def _field_values(model: Any) -> dict[str, Any]:
-    if dataclasses.is_dataclass(model):  # it may have slots
+    if not _is_model_class(type(model)):  # a dataclass, which may have slots
         return {field.name: getattr(model, field.name, None) for field in dataclasses.fields(model)}
     values: dict[str, Any] = vars(model)
     return values

@@ -1,9 +1,9 @@
 # Starts invocations, each with clean context variables. This is the only file that depends on asyncio's internals.
 #
-# Many calls return without waiting, and even an eager task costs a large part of such a call. So the first step of an
-# invocation runs at once, in the name of a spare task: asyncio.current_task() and timeouts work as usual. If the
-# invocation has to wait, the spare becomes its task for good. asyncio documents the two functions that allow this under
-# "Task lifetime support".
+# Many calls return without waiting. A task would double their cost, and the eager task of Python 3.12 would still add
+# about a sixth (bench/test_calls.py). So the first step of an invocation runs at once, in the name of a spare task:
+# asyncio.current_task() and timeouts work as usual. If the invocation has to wait, the spare becomes its task for good.
+# asyncio documents the two functions that allow this under "Task lifetime support".
 
 cdef object ENTER_TASK = _enter_task, LEAVE_TASK = _leave_task
 

@@ -54,7 +54,7 @@ class Activation(KeyQueue):
         component.epoch, component.state, component._activation = owned.epoch, self.state, self
         self.owned = owned
         self.key = key
-        self.ending: asyncio.Task[None] | None = None
+        self.ending: asyncio.Future[None] | None = None
         self._on_failure = on_failure
         self.activating: asyncio.Task[None] | None = None
         self._needs_hook = False
@@ -64,6 +64,11 @@ class Activation(KeyQueue):
 
     def begin(self, limit: asyncio.Semaphore, predecessor: asyncio.Future[None] | None) -> None:
         """Activate the instance when the previous one has ended. ``limit`` bounds how many start at a time."""
+        cls = type(self.component)
+        if predecessor is None and cls.__init__ is object.__init__ and cls.on_activate is Component.on_activate:
+            self._needs_hook = True
+            self._open("on_activate", None)  # there is no code to run
+            return
         self.activating = self.facilities.tasks.start(self._activate(limit, predecessor))
 
     async def _activate(self, limit: asyncio.Semaphore, predecessor: asyncio.Future[None] | None) -> None:
@@ -220,12 +225,19 @@ class Activation(KeyQueue):
 
     # Ending
 
-    def end(self, reason: str, deadline: float | None = None) -> asyncio.Task[None]:
+    def end(self, reason: str, deadline: float | None = None) -> asyncio.Future[None]:
         """Start no more invocations, and deactivate the instance when the running ones have ended."""
         self.is_open = False
         for timer in self._timers:
             timer.cancel()
-        self.ending = self.facilities.tasks.start(self._deactivate(reason, deadline))
+        is_in_use = self._running or self._uncommitted or self._streams or self.activating or self.state.pending
+        if is_in_use or self._has_hook or reason == "failed":  # then a write may be about to use the key's state
+            self.ending = self.facilities.tasks.start(self._deactivate(reason, deadline))
+        else:  # a slot may have many thousands of such keys
+            self._refuse_writes()
+            self.state.key.close()
+            self.ending = self.facilities.tasks.loop.create_future()
+            self.ending.set_result(None)
         if self.activating is not None and self.owned.closing:
             self.interrupt(self.moved())
         return self.ending
@@ -234,24 +246,31 @@ class Activation(KeyQueue):
         """Return the error for writes after the loss of the slot."""
         return Moved(f"{self} does not belong to this worker any more (epoch {self.owned.epoch}); nothing was written")
 
+    @property
+    def _has_hook(self) -> bool:
+        return self._needs_hook and type(self.component).on_deactivate is not Component.on_deactivate
+
     async def _deactivate(self, reason: str, deadline: float | None) -> None:
         if self.activating is not None:
             await asyncio.wait([self.activating])
         await self.drain()
         if reason == "failed" and self.state.eraser is not None and self.state.refusal is None:
             reason = "erased"
-        if self._needs_hook and type(self.component).on_deactivate is not Component.on_deactivate:
+        if self._has_hook:
             until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline
             limit = max(until - time.monotonic(), CANCEL_SECONDS)
             await self.run_now(
                 Work("hook", "on_deactivate", limit, lambda *_: self.component.on_deactivate(reason, until))
             )
+        self._refuse_writes()
+        if self.state.pending is not None:  # the next instance must find its outcome
+            with contextlib.suppress(QuorateError):
+                await self.state.pending.wait()
+        self.state.key.close()
+
+    def _refuse_writes(self) -> None:
         self.state.refusal = (
             self.moved()
             if self.owned.closing
             else Rejected(f"this instance of {self} has been deactivated, so its tasks may not write: call the key")
         )
-        if self.state.pending is not None:  # the next instance must find its outcome
-            with contextlib.suppress(QuorateError):
-                await self.state.pending.wait()
-        self.state.key.close()

@@ -1,0 +1,142 @@
+"""The compiled path of a call behaves as the coroutines and tasks that it replaces, on every Python."""
+
+import asyncio
+import contextvars
+import gc
+import inspect
+import logging
+import traceback
+import tracemalloc
+
+import pytest
+
+import quorate.app as q
+from app.frame_fuzzer import fuzz
+from app.rig import Counter, Gate, rigged, until
+
+
+def test_frame_parser_survives_damaged_streams(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("quorate.app"), "disabled", True)
+    assert 50 < asyncio.run(fuzz(seed=1, count=30)) < 300
+
+
+@rigged
+async def test_calls_reads_and_writes_are_real_coroutines(rig):
+    @rig.app.sharded()
+    class Cell(q.Component[str]):
+        @q.call(idempotent=True)
+        async def pair(self) -> tuple[int, int]:
+            assert inspect.iscoroutinefunction(self.state.get)
+            assert inspect.iscoroutine(write := self.state.put(1))
+            await asyncio.create_task(write)
+            return await self.state.get(int, default=0), 2  # StopIteration would unpack a tuple
+
+        @q.read
+        async def nothing(self) -> None: ...
+
+    await rig.start()
+    assert inspect.iscoroutine(call := Cell.at("a", timeout=60).pair())
+    assert await asyncio.create_task(call) == (1, 2)
+    assert await Cell.at("a", timeout=60).nothing() is None
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        Cell.at("a").pair()
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@rigged
+async def test_first_step_has_a_task_that_stays_and_variables_of_its_own(rig, remote):
+    variable, kept = contextvars.ContextVar("variable", default="clean"), []
+
+    @rig.app.sharded()
+    class Probe(q.Component[str]):
+        @q.call
+        async def look(self, waits: bool) -> bool:
+            task, before = asyncio.current_task(), variable.get()
+            variable.set("used")
+            if waits:
+                await asyncio.sleep(0)
+                await asyncio.sleep(0.001)
+            assert inspect.getcoroutinestate(task.get_coro()) == inspect.CORO_RUNNING
+            return (before, variable.get(), asyncio.current_task()) == ("clean", "used", task)
+
+        @q.call
+        async def keep_task(self) -> None:
+            kept.append(asyncio.current_task())
+
+        @q.call
+        async def cancel_kept_task(self) -> bool:
+            kept.pop().cancel()
+            await asyncio.sleep(0.001)
+            return True
+
+        @q.call
+        async def cancel_own_task(self) -> str:
+            asyncio.current_task().cancel()
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                return "cancelled"
+
+    await rig.start(remote=remote)
+    probe = Probe.at("a", timeout=60)
+    assert [await probe.look(waits) for waits in (False, False, True, False, True)] == [True] * 5
+    await probe.keep_task()
+    assert await probe.cancel_kept_task()
+    assert await probe.cancel_own_task() == "cancelled"
+
+
+@rigged
+async def test_tracebacks_end_at_the_line_of_the_user(rig, caplog):
+    @rig.app.sharded()
+    class Faulty(q.Component[str]):
+        @q.call(idempotent=True)
+        async def divide(self) -> float:
+            return 1 / await self.state.get(int, default=0)
+
+    await rig.start()
+    with pytest.raises(Exception, match="ZeroDivisionError") as raised:
+        await Faulty.at("a", timeout=60).divide()
+    assert "return 1 / await self.state.get(int, default=0)" in caplog.text
+    frames = traceback.extract_tb(raised.value.__traceback__)
+    assert frames[0].line == 'await Faulty.at("a", timeout=60).divide()'
+    assert len(frames) <= 6
+
+
+@rigged
+async def test_calls_leave_no_garbage_and_no_memory_behind(rig):
+    gate = Gate()
+
+    @rig.app.sharded(slots=1)
+    class Cart(Counter):
+        @q.read
+        async def linger(self) -> None:
+            await gate.wait()
+
+    async def work():
+        for number in range(100):
+            await asyncio.gather(Cart.at("a").add(1), Cart.at("b").add(1), Cart.at("a").peek(), Cart.at("a").get())
+            if number % 10 == 0:
+                arrivals, lingering = gate.arrivals, asyncio.ensure_future(Cart.at("c").linger())
+                await gate.reached(arrivals + 1)
+                lingering.cancel()
+        await until(lambda: gate.cancellations, gate.arrivals)
+
+    def count_core_objects():
+        kinds = ("Incoming", "Outgoing", "Spare", "Batch", "Changes")
+        return sum(type(one).__name__ in kinds for one in gc.get_objects())
+
+    await rig.start()
+    await work()
+    gc.collect()
+    gc.disable()
+    tracemalloc.start()
+    try:
+        objects = count_core_objects()
+        await work()
+        assert count_core_objects() - objects <= 20  # 400 calls have needed no collection
+        gc.collect()
+        traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/quorate/app/*")]).traces
+        assert len(traces) < 200
+    finally:
+        tracemalloc.stop()
+        gc.enable()
