@@ -1,8 +1,8 @@
 """Calls of components between two processes, and the pauses when slots move: `python bench/app.py`.
 
 These take turns with the calls: a bare asyncio echo that batches its writes as the framework does, plain durable puts,
-xoscar and grpc.aio if they are installed, and Ray with --ray. Three nodes on this machine store the state. The ratios need a quiet
-machine. On a busy one, look at the processor time, which is that of the caller and the worker together.
+xoscar and grpc.aio if they are installed, and Ray with --ray. Three nodes on this machine store the state. The ratios
+need a quiet machine. On a busy one, look at the processor time, which is that of the caller and the worker together.
 
 With --distance 0.06, only moves are measured, and each request to the cluster takes 60 ms longer. The pauses then
 depend on the number of consecutive requests, and hardly on the processor.

@@ -126,10 +126,10 @@ async def measure(url: str, keys: int, seconds: float) -> list[list[str]]:
                 await probe.take_pauses()
                 result = await call(method, keys, seconds)
                 recent = await probe.take_pauses()
-                lines.append([
-                    f"{place} {name}", f"{result.pop('rate'):,.0f}",
-                    *(f"{value * 1000:.2f}" for value in result.values()), str(len(recent)), f"{max(recent, default=0) * 1000:.0f}",
-                ])  # fmt: skip
+                rate = result.pop("rate")
+                percentiles = [f"{value * 1000:.2f}" for value in result.values()]
+                longest = f"{max(recent, default=0) * 1000:.0f}"
+                lines.append([f"{place} {name}", f"{rate:,.0f}", *percentiles, str(len(recent)), longest])
     return lines
 
 

@@ -27,7 +27,8 @@ async def test_calls_reads_and_writes_are_real_coroutines(rig):
         @q.call(idempotent=True)
         async def pair(self) -> tuple[int, int]:
             assert inspect.iscoroutinefunction(self.state.get)
-            assert inspect.iscoroutine(write := self.state.put(1))
+            write = self.state.put(1)
+            assert inspect.iscoroutine(write)
             await asyncio.create_task(write)
             return await self.state.get(int, default=0), 2  # StopIteration would unpack a tuple
 
