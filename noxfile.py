@@ -56,6 +56,7 @@ def tools(session: nox.Session) -> None:
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
     requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
+    requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
     session.run("python", "-m", "pip", "install", "--no-compile", *requirements)
 
 
@@ -157,7 +158,7 @@ def sanitize(session: nox.Session) -> None:
 @stage
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
-    session.run("python", "-m", "pip", "install", "celery", "basedpyright", "playwright")
+    session.run("python", "-m", "pip", "install", "celery", "basedpyright")
     session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
     with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
         run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
