@@ -19,6 +19,7 @@ The package is plain Python on the public asyncio client. Each layer uses only t
     application, running, sync     put the parts together
     metrics, tracing, checkup      observe a worker
     admin/       what the command line asks and does
+    workflows/   runs, their journal and its replay (start with driver.py)
     jobs/        schedules and their component
     hosting/     owned slots, activations, the life of a call (start with turns.py), reminders, the outbox
     calling/     references, routing, retries
@@ -42,26 +43,44 @@ from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
 from quorate.app.model.headers import headers
+from quorate.app.model.index import Index
 from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.model.retry import Retry
+from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
-from quorate.app.state.store import StateStore
+from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.workflows.handle import Signal, WorkflowHandle
+from quorate.app.workflows.journal import WorkflowStatus
+from quorate.app.workflows.workflow import Workflow, step, step_id
+from quorate.errors import Canceled, StepFailed, WaitTimeout
 
 __all__ = [
     "App",
     "CallInfo",
+    "Canceled",
     "Component",
     "Feed",
+    "Index",
+    "IndexNotReady",
+    "IndexStore",
     "Proceed",
     "Retry",
     "Run",
     "Running",
+    "Signal",
     "StateStore",
+    "StepFailed",
+    "WaitTimeout",
+    "Workflow",
+    "WorkflowHandle",
+    "WorkflowStatus",
     "call",
     "cast",
     "headers",
     "now",
     "read",
+    "step",
+    "step_id",
     "stream",
     "wait",
 ]

@@ -23,6 +23,8 @@ from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware
+from quorate.app.model.index import list_keys
+from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, cast
 from quorate.app.model.resources import Lifespan, Provided
 from quorate.app.model.slots import Declaration
@@ -32,6 +34,9 @@ from quorate.app.placement.table import Worker
 from quorate.app.running import Running, Target, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
+from quorate.app.workflows.component import define_workflow, find_runs
+from quorate.app.workflows.journal import Status, WorkflowStatus
+from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX
 from quorate.ring import Member
@@ -41,6 +46,7 @@ __all__ = ["App"]
 P = ParamSpec("P")
 T = TypeVar("T")
 C = TypeVar("C", bound=type[Component[Any]])
+W = TypeVar("W", bound=type[Workflow[Any, Any]])
 E = TypeVar("E", bound=type[Exception])
 M = TypeVar("M", bound=Middleware)
 F = TypeVar("F", bound=Callable[..., Any])
@@ -181,6 +187,36 @@ class App:
             return cls
 
         return decorate if cls is None else decorate(cls)
+
+    @overload
+    def workflow(self, cls: W, /) -> W: ...
+    @overload
+    def workflow(
+        self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = ()
+    ) -> Callable[[W], W]: ...
+    def workflow(
+        self,
+        cls: Any = None,
+        *,
+        name: str | None = None,
+        retention: Duration = timedelta(days=7),
+        slots: int = 64,
+        where: Sequence[str] = (),
+    ) -> Any:
+        """Declare a :class:`~quorate.app.Workflow`. A run is erased ``retention`` after its end.
+
+        The other options are those of :meth:`sharded`.
+        """
+
+        def decorate(cls: W) -> W:
+            self._define(define_workflow(self._declarer, cls, name, retention, slots, check_labels(where)))
+            return cls
+
+        return decorate if cls is None else decorate(cls)
+
+    def runs(self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None) -> Listing[WorkflowStatus]:
+        """Yield the runs of a workflow, or those with one status, by status and start time."""
+        return find_runs(workflow, status)
 
     def error(self, cls: E, /) -> E:
         """Declare an exception that reaches callers as itself, with its attributes. Workers do not log it."""
@@ -391,6 +427,13 @@ class App:
     async def broadcast(self, topic: str, value: object) -> int:
         """Send a value to every worker that subscribes to the topic. Returns how many received it. See :meth:`on`."""
         return await self.running.broadcast(topic, value)
+
+    def keys(self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
+        """Return the keys that have a value or map items, by their bytes: ``async for key in app.keys(Order)``.
+
+        No key is activated. A ``prefix`` needs keys of type str or bytes. Raises InvalidArgument.
+        """
+        return list_keys(component, prefix)
 
     async def replace_certificate(self) -> None:
         """Replace the certificate that encrypts the connections of this app. This takes ten seconds, and no call fails.

@@ -22,10 +22,12 @@ from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.app.calling.caller import Caller
 from quorate.app.checkup import watch_declarations, watch_health
+from quorate.app.hosting.asking import Asker
 from quorate.app.hosting.capacity import THREADS
 from quorate.app.hosting.dispatcher import Dispatcher, RemoteDispatcher
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
+from quorate.app.hosting.indexes import Indexes
 from quorate.app.hosting.janitor import Janitor
 from quorate.app.hosting.maintenance import Maintenance
 from quorate.app.hosting.neighbor import watch_neighbor
@@ -58,6 +60,7 @@ from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.deadlines import Deadlines
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
+from quorate.app.workflows.engine import Engine, programs_of
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target"]
@@ -120,7 +123,10 @@ class Running:
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
         self.vitals: Vitals | None = None
+        self.indexes: Indexes | None = None
         self.membership: Membership | None = None
+        self.engine: Engine | None = None
+        """Serves the runs of this worker; None if the app has no workflow."""
         self.scheduler: Scheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
 
@@ -146,7 +152,10 @@ class Running:
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
-            self.runtime = Runtime(self.app.extensions, loop, threads, self.clock, self.caller.reference)
+            self._asker = Asker(self.caller, self.watcher, lambda: self.name)
+            self.runtime = Runtime(
+                self.app.extensions, loop, threads, self.clock, self.caller.reference, self._asker.search
+            )
             stack.callback(
                 self.caller.end,
                 f"the app {self.app.name} does not run in this process any more: call at() again inside `async with "
@@ -216,11 +225,16 @@ class Running:
             self.scheduler = Scheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({Scheduler: self.scheduler})
+        if programs := programs_of(definitions):
+            self.engine = Engine(host, self.caller, table, programs, self.resources)
+            self.resources.add({Engine: self.engine})
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
         self.vitals = vitals = Vitals(host, self.store, self.watcher)
-        stack.callback(Maintenance(host, definitions, self.store, vitals).close)
+        self.indexes = indexes = Indexes(definitions, storage.indexers, binding, host, self._asker, guard)
+        stack.callback(indexes.close)
+        stack.callback(Maintenance(host, definitions, self.store, vitals, indexes).close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
@@ -248,9 +262,9 @@ class Running:
             ttl=ttl,
             hand_over=self.caller.hand_over,
             excludes_older=is_external,
-            check=binding.check,
+            check=indexes.join,
         )
-        binding.on_went_back(self.membership.rejoin)
+        binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = dispatcher = Dispatcher(host, topics, lambda message: here.received([message]))
@@ -334,6 +348,8 @@ def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
         for attribute, function in inspect.getmembers(definition.cls, inspect.isfunction):
             if getattr(Component, attribute, None) is not function:
                 yield f"{name}.{attribute}()", function
+    for program in programs_of(app.definitions):
+        yield from program.functions()
     for name, job in app.jobs.items():
         yield f"the job {name}", job.function
     for subscription in app.subscriptions:
