@@ -118,7 +118,7 @@ async def test_older_rows_are_hidden_while_their_sweep_is_held_up(store, monkeyp
 
 
 @on_every_store
-@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("is_stored", [pytest.param(False, marks=pytest.mark.slow), True])
 @in_event_loop
 async def test_crash_at_each_commit_of_an_erase_and_its_sweeps_leaves_the_new_key_alone(store, is_stored, monkeypatch):
     for number in itertools.count():
@@ -215,10 +215,13 @@ async def test_heads_lose_old_results_and_the_names_of_cleared_maps(store):
 
 
 @on_every_store
-@pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=pytest.mark.long)])
-@in_event_loop
-async def test_store_is_as_before_after_keys_have_received_sent_and_been_erased(store, count, request, monkeypatch):
+@pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+def test_store_is_as_before_after_keys_have_received_sent_and_been_erased(store, count, request, monkeypatch):
     monkeypatch.setattr(apps.AppRig.settle, "__defaults__", (3600.0,))
+    asyncio.run(erase_many(store, count, request))
+
+
+async def erase_many(store, count, request):
     app, customer, events = declare(max_active=2000)
     async with run_app(app, store=store) as rig:
         await customer.at("stays").move("street")

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import sys
 from datetime import date, datetime, timezone
 from typing import Any
 
@@ -113,7 +114,7 @@ async def test_cursor_continues_and_refuses_what_it_does_not_belong_to():
     ("result", "text"),
     [
         (lambda: 1 // 0, "ZeroDivisionError"),
-        (lambda: exit(3), "SystemExit"),  # noqa: PLR1722
+        (lambda: sys.exit(3), "SystemExit"),
         (lambda: float("nan"), "NaN"),
         (lambda: datetime(2026, 1, 1), "no time zone"),
         (lambda: "x" * 600, "at most 512"),
@@ -368,3 +369,35 @@ def test_sync_code_finds_upgraded_values_with_typed_keys(url):
         assert list(running.iterate(outside.keys(number))) == [("a", 1), ("b", 2)]
         assert running.call(number.at(("c", 3)).neighbors()) == [3, -7, 1, 2]
         assert asyncio.run(number.by_size.count(7)) == 1
+
+
+@asynchronous
+async def test_expiry_removes_rows():
+    app, order = program(expire=86400, by_customer=by_customer)
+    async with run_app(app) as rig:
+        await order.at("k").put(Record("anna", 1))
+        await rig.clock.advance(3 * 86400)
+        assert await order.by_customer.count() == 0
+
+
+@asynchronous
+async def test_large_values_come_in_short_pages():
+    app, order = program(open_cents=open_cents)
+    async with run_app(app, workers=1):
+        for number in range(12):
+            await order.at(f"k{number}", timeout=60).put(Record("x" * 400_000, number))
+        assert await keys_of(order.open_cents.find(reverse=True)) == [f"k{number}" for number in range(11, -1, -1)]
+
+
+@asynchronous
+async def test_database_that_went_back_just_after_a_build_gets_a_new_one():
+    app, order = program(by_customer=by_customer)
+    async with filled(5) as workers:
+        worker = await workers.start(app)
+        matches = order.by_customer.find(limit=1)
+        await eventually(lambda: listed(matches))
+        worker.indexes.went_back(lambda: None)
+        await worker.indexes.join()
+        assert await eventually(order.by_customer.count) == 5
+        with pytest.raises(InvalidArgument, match="built again"):
+            await listed(order.by_customer.find(cursor=matches.cursor))
