@@ -1,0 +1,116 @@
+"""Run these tests with `python -m pytest` in this directory."""
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import timedelta
+
+import httpx
+import pytest
+from checkout import Checkout, Refused, Stock, app
+from provider import Charge, Provider
+from web import api, connect
+
+import quorate.app as q
+from quorate.testing import AppRig, replay, run_app
+
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
+
+
+@dataclass
+class Shop:
+    rig: AppRig
+    http: httpx.AsyncClient
+    provider: Provider
+
+    async def order(self, id: str, customer: str = "anna", **items: int) -> None:
+        (await self.http.put(f"/orders/{id}", json={"customer": customer, "items": items})).raise_for_status()
+        await self.rig.settle()
+
+    async def outcome(self, id: str) -> tuple[str, int, list[str]]:
+        """Return the status of an order, the lamps on the shelf, and the states of the charges."""
+        await self.rig.settle()
+        order, shelf = await self.http.get(f"/orders/{id}"), await Stock.at("lamp").show()
+        return order.json()["status"], shelf.count, [charge.state for charge in self.provider.ledger.values()]
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    provider = Provider(lambda event: http.post("/webhooks/payments", json=event))
+    async with (
+        connect(api) as http,
+        connect(provider.api) as client,
+        run_app(app, provide={"provider": client}, replay=True) as rig,
+    ):
+        await http.put("/stock/lamp", json={"count": 50, "cents": 4900})
+        yield Shop(rig, http, provider)
+
+
+async def test_order_is_charged_once_despite_lost_answers_and_a_crash(shop: Shop) -> None:
+    shop.provider.failures = 2
+    await shop.order("o1", lamp=2)
+    await shop.rig.crash(Checkout.at("o1"))
+    await shop.rig.clock.advance(timedelta(minutes=1))
+    await shop.provider.pay("o1")
+    assert await Checkout.at("o1").result(timeout=30) == "payment-1"
+    assert list(shop.provider.ledger.values()) == [Charge("o1", 9800, "paid")]
+
+
+async def test_repeated_requests_and_webhooks_take_effect_once(shop: Shop) -> None:
+    for _ in range(2):
+        await shop.order("o1", lamp=2)
+        await shop.provider.pay("o1")
+        assert await shop.outcome("o1") == ("shipped", 48, ["paid"])
+    assert (await shop.http.post("/orders/o1/cancel")).json()["status"] == "shipped"
+    assert (await shop.http.put("/orders/o1", json={"customer": "ben", "items": {"lamp": 2}})).status_code == 409
+
+
+async def test_unpaid_order_is_undone_after_a_quarter_of_an_hour(shop: Shop) -> None:
+    await shop.order("o1", lamp=2)
+    assert await shop.outcome("o1") == ("open", 48, ["pending"])
+    await shop.rig.clock.advance(timedelta(minutes=15))
+    with pytest.raises(q.WaitTimeout):
+        await Checkout.at("o1").result(timeout=30)
+    await shop.provider.pay("o1")
+    assert await shop.outcome("o1") == ("canceled", 50, ["voided"])
+
+
+async def test_declined_payment_is_undone(shop: Shop) -> None:
+    await shop.order("o1", lamp=2)
+    await shop.provider.pay("o1", is_paid=False)
+    assert await shop.outcome("o1") == ("canceled", 50, ["voided"])
+
+
+async def test_missing_item_releases_the_others(shop: Shop) -> None:
+    await shop.order("o1", lamp=2, sofa=1)
+    with pytest.raises(Refused, match="only 0 of sofa"):
+        await Checkout.at("o1").result(timeout=30)
+    assert await shop.outcome("o1") == ("canceled", 50, [])
+
+
+async def test_large_order_waits_for_approval(shop: Shop) -> None:
+    for id, is_approved, outcome in ("o1", False, ("canceled", 50, [])), ("o2", True, ("open", 20, ["pending"])):
+        await shop.order(id, lamp=30)
+        await shop.rig.clock.advance(timedelta(days=2))
+        assert await shop.outcome(id) == ("open", 20, [])
+        await shop.http.post(f"/orders/{id}/approval", json={"is_approved": is_approved})
+        assert await shop.outcome(id) == outcome
+    assert (await shop.http.post("/orders/o1/approval", json={"is_approved": True})).status_code == 409
+
+
+async def test_open_orders_are_listed_and_a_customer_is_erased(shop: Shop) -> None:
+    for id, customer in ("o1", "anna"), ("o2", "anna"), ("o3", "anna"), ("o4", "ben"):
+        await shop.order(id, customer, lamp=1)
+        await shop.rig.clock.advance(1)
+    await shop.provider.pay("o2")
+    await shop.rig.settle()
+    assert list((await shop.http.get("/customers/anna/open-orders")).json()) == ["o3", "o1"]
+
+    await shop.http.delete("/customers/anna")
+    assert await shop.outcome("o4") == ("open", 48, ["voided", "paid", "voided", "pending"])
+    assert (await shop.http.get("/customers/anna/open-orders")).json() == {}
+    assert [(await shop.http.get(f"/orders/{id}")).status_code for id in ("o1", "o2", "o3")] == [404, 404, 404]
+
+
+async def test_stored_journal_fits_this_code(shop: Shop) -> None:
+    await shop.order("o1", lamp=2)
+    await replay(Checkout, await shop.rig.journal(Checkout.at("o1")))

@@ -1,0 +1,61 @@
+"""The checkout example passes its own tests, starts with one command, and is quoted by its guide as it is."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from cli.running import PATIENCE, Command, until
+from package.pages import blocks, reserved_ports
+
+TREE = Path(__file__).parents[2]
+EXAMPLE = TREE / "examples" / "checkout"
+
+
+def run(*arguments):
+    result = subprocess.run([sys.executable, "-m", *arguments], cwd=EXAMPLE, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_excerpts_match_the_example():
+    guide = list(blocks((TREE / "docs/guide/workflows.md").read_text(encoding="utf-8")))
+    for name in "checkout.py", "web.py", "test_checkout.py":
+        source = " ".join((EXAMPLE / name).read_text(encoding="utf-8").split())
+        excerpts = [" ".join(block.text.split()) for block in guide if block.mark == f"not run: a part of {name}"]
+        assert excerpts
+        assert [excerpt for excerpt in excerpts if excerpt not in source] == []
+
+
+@pytest.mark.timeout(300)
+def test_example_passes_its_own_tests():
+    run("pytest", "-q", "-p", "no:cacheprovider", "test_checkout.py")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_example_passes_strict_type_checks(tmp_path):
+    pytest.importorskip("mypy")
+    run("mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", ".")
+
+
+@pytest.mark.slow
+def test_one_command_starts_a_shop_that_ships_an_order(tmp_path):
+    server = [sys.executable, "-m", "uvicorn", "web:api", "--port=0"]
+    paths = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
+    with (
+        reserved_ports(3) as port,
+        Command("up", f"--port={port}", "--", *server, cwd=tmp_path, PYTHONPATH=paths) as up,
+    ):
+        address = up.line("Uvicorn running on").partition("running on ")[2].split()[0]
+        with httpx.Client(base_url=address, timeout=PATIENCE, trust_env=False) as web:
+            web.put("/stock/lamp", json={"count": 50, "cents": 4900}).raise_for_status()
+            web.put("/orders/o1", json={"customer": "anna", "items": {"lamp": 2}}).raise_for_status()
+            until(lambda: "o1" in web.get("/customers/anna/open-orders").json())
+            until(lambda: web.post("/provider/orders/o1/pay").status_code == 200)
+            until(lambda: web.get("/orders/o1").json()["status"] == "shipped")
+            assert web.put("/orders/o2", json={"customer": "anna", "items": {"lamp": -1}}).status_code == 422
+        up.process.terminate()
+        up.process.wait(PATIENCE)
