@@ -131,6 +131,13 @@ groups:
         annotations:
           summary: "A message could not be delivered. See `quorate app messages {{ $labels.app }}`."
 
+      - alert: QuorateRunStuck
+        expr: max by (app, component) (quorate_app_backlog{kind="stuck"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A run of {{ $labels.component }} is stuck. See `quorate app runs list {{ $labels.app }}`."
+
       - alert: QuorateWorkerUnhealthy
         expr: |
           quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy"}

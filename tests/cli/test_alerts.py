@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import quorate.aio
+import quorate.app as q
 from app.admin.conftest import impatient
 from app.clinic import Refusal, clinic, eventually, healthy, hurry, worker
 from app.conftest import address, url
@@ -190,6 +191,24 @@ async def test_set_aside_message_raises_an_alert_also_after_a_restart(patient, i
         async with worker(successor := clinic(), client):
             after = await scrape_with(successor, "backlog", kind="set_aside")
     check_alerts(WORKERS, before, after, "QuorateMessageSetAside")
+
+
+@needs_promtool
+@in_event_loop
+async def test_stuck_run_raises_an_alert_also_in_a_worker_without_the_workflow(patient):
+    other = clinic()
+
+    @other.app.workflow(slots=1)
+    class Referral(q.Workflow[int, float]):
+        async def run(self, beds: int) -> float:
+            return 1 / beds
+
+    async with quorate.aio.local() as client, worker(patient, client), worker(other, client, "w2"):
+        await eventually(lambda: value(patient.scrape(), "quorate_app_backlog", kind="stuck") == 0)
+        before = await scrape_with(patient, "health", status="healthy")
+        await Referral.at("a", timeout=60).start(0)
+        after = await scrape_with(patient, "health_reason", reason="runs_stuck", component="Referral")
+    check_alerts(WORKERS, before, after, "QuorateRunStuck")
 
 
 @needs_promtool

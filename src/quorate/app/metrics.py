@@ -22,8 +22,6 @@ from time import perf_counter
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, final
 
-import msgspec
-
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.verdict import STATUSES
 from quorate.app.hosting.vitals import Vitals
@@ -230,7 +228,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         for component, calls in snapshot.report.calls.items():
             failing.add_metric((app, component), calls.failed / (calls.total or 1))
         for component, piles in (snapshot.verdict.backlog or {}).items():
-            for kind, pile in msgspec.structs.asdict(piles).items():
+            for kind, pile in piles.piles().items():
                 backlog.add_metric((app, component, kind), pile.count)
                 ages.add_metric((app, component, kind), pile.age)
     yield from (info, health, reasons, store, unowned, failing, backlog, ages)

@@ -22,22 +22,24 @@ from starlette.staticfiles import StaticFiles
 
 from quorate.aio import Client
 from quorate.app.admin.connection import app_names
+from quorate.app.admin.runs import describe_status
 from quorate.app.admin.state import Document
 from quorate.console.actions import plan_action
 from quorate.console.apps import Apps
 from quorate.console.cluster import Monitor, Survey
 from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
-from quorate.console.display import FILTERS, link
+from quorate.console.display import FILTERS, link, text
 from quorate.console.guard import Guard
 from quorate.console.query import Query
+from quorate.console.runs import read_runs
 from quorate.errors import AccessDenied, InvalidArgument, NoQuorum, QuorateError
 
 __all__ = ["open_server"]
 
 T = TypeVar("T")
 
-PAGES: Final = ("app", "component", "jobs", "coordination")
+PAGES: Final = ("app", "component", "runs", "jobs", "coordination")
 REMEMBERED_MAX: Final = 32
 """How many good copies of pages are kept, and how many notices of actions."""
 
@@ -83,7 +85,7 @@ class Console:
             loader=jinja2.FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=jinja2.StrictUndefined,
             trim_blocks=True, lstrip_blocks=True, auto_reload=False,
         )  # fmt: skip
-        self._templates.filters.update(FILTERS)
+        self._templates.filters.update(FILTERS, describe_status=describe_status, printable=_printable)
 
     def application(self) -> Starlette:
         """Return the ASGI application, which still needs its guard."""
@@ -143,6 +145,8 @@ class Console:
         if name is None:
             return None
         view = await self._apps.get(name)
+        if page == "runs":
+            return {"app": name, "apps": names, **await read_runs(view.admin, query)}
         reading = view.overview() if page == "app" else view.jobs(query) if page == "jobs" else view.component(query)
         return {"app": name, "apps": names, **await reading}
 
@@ -165,6 +169,10 @@ class Console:
         _log.warning("done: %r", action.title)
         _remember(self._notices, id := secrets.token_hex(4), action.title)
         return RedirectResponse(f"{action.back}{'&' if '?' in action.back else '?'}done={id}", 303)
+
+
+def _printable(value: str) -> str:
+    return "\n".join(text(line.encode(errors="backslashreplace")) for line in value.split("\n"))
 
 
 def _remember(recent: dict[str, T], id: str, value: T) -> None:

@@ -2,20 +2,48 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import Any, Final, get_args
+
+import msgspec
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
+from quorate.app.admin.values import from_json, parse_json
 from quorate.app.workflows.control import RunControl, workflows_of
 from quorate.app.workflows.journal import Status, WorkflowStatus, to_datetime
 from quorate.errors import InvalidArgument
 
-__all__ = ["control_runs", "count_runs", "list_runs"]
+__all__ = ["STATUSES", "control_runs", "count_runs", "describe_status", "list_runs", "parse_signal", "to_document"]
+
+STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status != "stuck"))
+"""The one that needs an operator first."""
 
 
 def control_runs(admin: Admin) -> RunControl:
     """Return the runs of an app. Call ``admin.check_may_write()`` before a change."""
     return RunControl(admin.name, admin.caller(), admin.table, admin.timeout)
+
+
+def describe_status(run: WorkflowStatus) -> str:
+    """Return why a run is stuck or has failed, or what it waits for."""
+    parts = [
+        f"{run.line}: {run.reason}" if run.line else run.reason,
+        "a cancel was requested" if run.is_canceling else "",
+        f"waits for {', '.join(run.waits)}" if run.waits and run.status == "running" else "",
+    ]
+    return "; ".join(filter(None, parts))
+
+
+def to_document(report: object) -> Any:
+    """Return statuses or a report as JSON data. A float that JSON lacks, such as NaN, becomes null."""
+    return msgspec.json.decode(msgspec.json.encode(report))
+
+
+def parse_signal(name: str, value: bytes) -> msgspec.Raw:
+    """Return the value of a signal that a person has typed as JSON. Raises InvalidArgument."""
+    if not name.isidentifier():
+        raise InvalidArgument(f"invalid signal {name!r}: expected the name of a q.Signal of the workflow")
+    return msgspec.Raw(from_json(parse_json(value)))
 
 
 def _search(admin: Admin, workflow: str, status: str | None, reverse: bool = False) -> Search:

@@ -33,6 +33,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
+    "runs_stuck": "needs attention",
     "unknown": "unknown",
 }
 
@@ -42,7 +43,7 @@ class Pile(msgspec.Struct, omit_defaults=True):
 
     count: int = 0
     age: float = 0.0
-    """Seconds since the oldest was sent, or was due."""
+    """Seconds since the oldest was sent, was due, or was started."""
     is_partial: bool = False
 
 
@@ -52,6 +53,12 @@ class Backlog(msgspec.Struct):
     waiting: Pile
     set_aside: Pile
     overdue: Pile
+    stuck: Pile | str | None = None
+    """For a workflow: its stuck runs, or why they are not known."""
+
+    def piles(self) -> dict[str, Pile]:
+        """Return the piles that are known, by kind."""
+        return {kind: pile for kind, pile in msgspec.structs.asdict(self).items() if isinstance(pile, Pile)}
 
 
 class Calls(msgspec.Struct, omit_defaults=True):
@@ -184,6 +191,11 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
             yield Reason("messages_set_aside", component, _describe(component, piles.set_aside, "set-aside message"))
         if piles.overdue.age > LATE_SECONDS:
             yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
+        if isinstance(piles.stuck, str):
+            yield Reason("unknown", component, f"the stuck runs of {component} are unknown: {piles.stuck}")
+        elif piles.stuck is not None and piles.stuck.count:
+            text = f"{component} has {_count(piles.stuck.count, 'stuck run')}; see `quorate app runs list`"
+            yield Reason("runs_stuck", component, text)
 
 
 def _describe(component: str, pile: Pile, noun: str) -> str:

@@ -7,13 +7,13 @@ import heapq
 import logging
 import math
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple, final
 
 from quorate.app.hosting.backlog import BacklogCounter
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.problems import first_line
-from quorate.app.hosting.verdict import Backlog, Report, RunningCall, Verdict, judge, unowned_slots
+from quorate.app.hosting.verdict import Backlog, Pile, Report, RunningCall, Verdict, judge, unowned_slots
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address, StateStore
@@ -90,8 +90,12 @@ class _Check:
 class Vitals:
     """What one worker knows about the health of its app."""
 
-    def __init__(self, host: Host, store: StateStore, watcher: TableWatcher) -> None:
+    def __init__(
+        self, host: Host, store: StateStore, watcher: TableWatcher,
+        count_stuck_runs: Callable[[], Awaitable[Mapping[str, Pile | str]]] | None = None,
+    ) -> None:  # fmt: skip
         self.host: Final = host
+        self._count_stuck_runs = count_stuck_runs
         self._store = store
         self._table = watcher.table
         self._history = History(watcher)
@@ -200,11 +204,17 @@ class Vitals:
     async def _count_backlog(self) -> None:
         start = time.monotonic()
         try:
-            self._backlog, self._backlog_error = await self._counter.count(), ""
+            backlog = await self._counter.count()
+            stuck = {} if self._count_stuck_runs is None else await self._count_stuck_runs()
+            for component, piles in backlog.items():
+                piles.stuck = stuck.get(component)
+            self._backlog, self._backlog_error = backlog, ""
         except Exception as error:
             self._backlog, self._backlog_error = None, _describe(error)
         else:
-            self._count_seconds = time.monotonic() - start
+            # The index of a new workflow is ready in a moment, and the wait for it is no cost of counting.
+            is_whole = not any(isinstance(pile, str) for pile in stuck.values())
+            self._count_seconds = time.monotonic() - start if is_whole else self._count_seconds
 
 
 def _describe(error: Exception) -> str:

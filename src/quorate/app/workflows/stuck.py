@@ -1,0 +1,35 @@
+"""Counts the stuck runs of an app for its health. Any worker can, also one that lacks the code of a workflow."""
+
+from __future__ import annotations
+
+import msgspec
+
+from quorate.app.hosting.verdict import Pile
+from quorate.app.model.context import Runtime
+from quorate.app.model.search import Count, Find, Page, Query
+from quorate.app.model.terms import encode_part
+from quorate.app.placement.table import Table
+from quorate.app.workflows.control import workflows_of
+from quorate.errors import QuorateError
+
+__all__ = ["count_stuck_runs"]
+
+
+class _Started(msgspec.Struct):
+    started: float
+
+
+async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, Pile | str]:
+    """Return the stuck runs of each workflow, or why they are not known. Their age counts from their start."""
+    return {workflow: await _count(workflow, runtime) for workflow in workflows_of(table)}
+
+
+async def _count(workflow: str, runtime: Runtime) -> Pile | str:
+    query = Query.of((workflow, "by_status", 1), [encode_part("stuck")], b"", b"", False)
+    try:
+        count: int = await runtime.search(Count(query), int)
+        hits = (await runtime.search(Find(query, 1), Page)).hits if count else []
+    except QuorateError as error:
+        return str(error)
+    ages = [runtime.clock.now() - msgspec.msgpack.decode(hit.value, type=_Started).started for hit in hits]
+    return Pile(count, max([0.0, *ages]))

@@ -1,0 +1,94 @@
+"""The pages of runs, and the layout of a timeline."""
+
+from datetime import datetime, timezone
+
+import pytest
+
+from app.admin import trips
+from app.admin.test_run_commands import ends_as, start
+from cli.running import until
+from console.test_browser import page
+from console.test_pages import MARKUP, act, target, visit, words
+from quorate.app.workflows.control import AttemptReport, StepReport
+from quorate.console import runs
+from quorate.console.timeline import lay_out
+
+__all__ = ["page", "start"]
+
+
+def at(seconds):
+    return None if seconds is None else datetime.fromtimestamp(seconds, timezone.utc)
+
+
+def step(kind, state, started, ended, *failures):
+    attempts = tuple(AttemptReport(at(start), at(end), "error") for start, end in failures)
+    return StepReport(1, kind, "name", state, "", False, at(started), at(ended), None, 1, attempts, None, None, "")
+
+
+def test_long_wait_leaves_room_for_short_steps():
+    steps = [step("step", "completed", 2, 3, (0, 1)), step("signal", "waiting", 3, None)]
+    timeline = lay_out(steps, 0, 86400, is_linear=False)
+    (_, attempts), (_, (wait,)) = timeline.rows
+    assert [(bar.kind, bar.x) for bar in attempts] == [("pause", 11.11), ("failed", 0), ("completed", 22.22)]
+    assert [(gap.x, gap.seconds) for gap in timeline.gaps] == [(wait.x, 86397)]
+    assert (timeline.ticks[0], timeline.ticks[1], timeline.ticks[-1]) == (0, 2.25, 86400)
+    assert lay_out(steps, 0, 86400, is_linear=True).ticks == pytest.approx([0, 21600, 43200, 64800, 86400])
+
+
+@pytest.mark.parametrize(("started", "ended"), [(5, 5), (5, 4)], ids=["no time", "clocks differ"])
+def test_bar_is_visible_and_inside_the_axis(started, ended):
+    ((_, (bar,)),) = lay_out([step("step", "completed", started, ended)], 5, 5, is_linear=False).rows
+    assert 0 <= bar.x < bar.x + bar.width <= 100
+
+
+def test_pages_list_runs_and_show_their_values_as_text(url, start, monkeypatch):
+    monkeypatch.setattr(runs, "PAGE_STEPS", 2)
+    monkeypatch.setattr(runs, "OVERVIEW_RUNS", 1)
+    start(MARKUP, MARKUP, f"sold out {MARKUP}")
+    start("a", "one", "two", "three")
+    start("b")
+    start("c", "down")
+    with visit(url, allow_actions=False) as http:
+        overview, failed = http.get("/runs"), http.get("/runs", params={"id": MARKUP})
+        for response in overview, failed:
+            assert f"SoldOut: sold out {MARKUP}" in words(response)
+            assert MARKUP not in response.text
+        assert "refund compensation completed" in words(failed)
+        latest = http.get(target(http.get(target(overview, "All completed runs")), "a"))
+        assert "2 to 3 of 3" in words(latest)
+        assert 'Result "one"' in words(http.get(target(latest, "Earlier steps")))
+        assert "No steps" in words(http.get("/runs?id=b"))
+        until(lambda: "next attempt" in words(http.get("/runs?id=c")))
+        assert "Cancel run" not in words(http.get("/runs?id=c"))
+        assert "does not exist" in words(http.get("/runs?id=d"))
+        assert [http.get(f"/runs?{query}").status_code for query in ("status=x", "workflow=x")] == [400, 400]
+
+
+def test_actions_steer_runs(url, shell, start):
+    trips.broken.add("bug")
+    for id, word in ("a", "bug"), ("b", "wait"), ("c", "wait"), ("d", "wait"):
+        start(id, word)
+    with visit(url) as http:
+        until(lambda: "Trip has 1 stuck run" in words(http.get("/app")))
+        assert "ValueError" in words(http.get(target(http.get("/app"), "Trip")))
+        trips.broken.clear()
+        for id, label in ("a", "Resume run"), ("b", "Cancel run"), ("c", "End without compensation"):
+            assert "Done:" in words(act(http, f"/runs?id={id}", label))
+        signal = "/action?action=signal&app=trips&workflow=Trip&id=d&signal=confirmed&value="
+        assert [http.post(signal + value).status_code for value in ("{", "1", "{}")] == [400, 400, 200]
+    for id, status in zip("abcd", ["completed", "canceled", "canceled", "completed"], strict=True):
+        ends_as(shell, id, status)
+    assert trips.undone == ["b"]
+
+
+@pytest.mark.slow
+def test_timeline_is_live_and_keeps_a_step_unfolded(url, start, page):
+    start("a", "hotel", "wait")
+    with visit(url) as http:
+        page.goto(f"{http.base_url}/?token=right")
+        page.goto(f"{http.base_url}/runs?id=a")
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
+        page.locator("#step-1 summary").press("Enter")
+        http.post("/action?action=signal&app=trips&workflow=Trip&id=a&signal=confirmed&value={}")
+        page.locator("#result").wait_for()
+        assert page.locator("#step-1 dl").is_visible()
