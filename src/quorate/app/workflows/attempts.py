@@ -20,8 +20,9 @@ from quorate.app.hosting.delivery import MESSAGE_SECONDS
 from quorate.app.hosting.outbox import RETRY, WAIT_SECONDS
 from quorate.app.hosting.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
 from quorate.app.hosting.trials import next_step, worker_lost
+from quorate.app.model.call_id import fingerprint
 from quorate.app.model.codec import ENCODING_ERRORS
-from quorate.app.model.context import current, fingerprint
+from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
 from quorate.app.model.headers import current_headers
@@ -235,7 +236,10 @@ class Attempt:
             self._fail(failure, step.policy.retry)
 
     def _time_out(self) -> None:
-        self._is_late = True
+        site, self._is_late = self._site, True
+        reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
+        definition, shown = site.replay.program.cls.__quorate__, f"{site.address.component} {site.replay.id!r}"
+        site.engine.facilities.problems.count("interrupted", definition, shown, self.step.name, reason)
         self.interrupt()
 
     def _encode_result(self, result: Any) -> None:

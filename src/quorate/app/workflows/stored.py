@@ -7,8 +7,8 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import TooLarge
 from quorate.app.model.clock import Clock
-from quorate.app.state.key import TooLarge
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.view import StateView
@@ -19,7 +19,7 @@ from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = ["TIMER", "StoredRun"]
 
-TIMER: Final = b"quorate: timer"
+TIMER: Final = b"quorate.timer"
 """The reminder for the next sleep, timeout or retry, and after the end for the erase."""
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
