@@ -61,6 +61,7 @@ from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.wire import End, HandOver, SendAnswer
 from quorate.app.workflows.engine import Engine, programs_of
+from quorate.app.workflows.stuck import count_stuck_runs
 from quorate.errors import ConfigError
 
 __all__ = ["Running", "Target"]
@@ -231,7 +232,8 @@ class Running:
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
-        self.vitals = vitals = Vitals(host, self.store, self.watcher)
+        runtime = host.facilities.runtime
+        self.vitals = vitals = Vitals(host, self.store, self.watcher, lambda: count_stuck_runs(table, runtime))
         self.indexes = indexes = Indexes(definitions, storage.indexers, binding, host, self._asker, guard)
         stack.callback(indexes.close)
         maintenance = Maintenance(host, definitions, self.store, vitals, indexes)

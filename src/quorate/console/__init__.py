@@ -6,8 +6,9 @@
     guard           token, Host and Origin
     connections     how many may be open, and for how long without a request
     actions         all that the console can change
-    cluster, apps, coordination      what the pages show
+    cluster, apps, runs, coordination      what the pages show
     display         numbers, times and charts
+    timeline        the steps of a run along an axis of time
 """
 
 try:

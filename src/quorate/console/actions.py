@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from quorate.aio import Client
 from quorate.app.admin import operations
+from quorate.app.admin.runs import control_runs, parse_signal
 from quorate.app.admin.state import address_of
+from quorate.app.workflows.control import RunControl
 from quorate.console.apps import Apps
 from quorate.console.coordination import inside
 from quorate.console.display import link, text
@@ -59,6 +61,8 @@ def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 link("component", app=query["app"], component=query["component"], key=query["key"]),
                 lambda: _retry(apps, query),
             )
+        case "signal" | "cancel" | "resume" | "end":
+            return _plan_for_run(apps, query)
         case "release":
             name, token = query.binary("name"), query.integer("grant")
             return Action(
@@ -76,6 +80,34 @@ def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 lambda: client.transfer_leadership(query["member"]),
             )
     raise InvalidArgument(f"unknown action {query['action']!r}: use the buttons on the pages")
+
+
+def _plan_for_run(apps: Apps, query: Query) -> Action:
+    workflow, id = query["workflow"], query["id"]
+
+    def plan(verb: str, consequence: str, change: Callable[[RunControl], Awaitable[None]]) -> Action:
+        async def run() -> None:
+            admin = (await apps.get(query["app"])).admin
+            await admin.check_may_write()
+            await change(control_runs(admin))
+
+        back = link("runs", app=query["app"], workflow=workflow, id=id)
+        return Action(f"{verb} the run {text(id.encode())} of {workflow}", consequence, back, run)
+
+    match query["action"]:
+        case "signal":
+            name, typed = query["signal"], query.get("value") or "null"
+            value = parse_signal(name, typed.encode())
+            consequence = f"Its value is {text(typed.encode())}. It is kept until the run waits for it."
+            return plan(f"Send {name} to", consequence, lambda runs: runs.signal(workflow, id, name, value))
+        case "cancel":
+            consequence = "Canceled is raised in it, and its compensations run. A stuck run must also be resumed."
+            return plan("Cancel", consequence, lambda runs: runs.cancel(workflow, id))
+        case "resume":
+            consequence = "It is replayed with the present code. If the cause remains, it is soon stuck again."
+            return plan("Resume", consequence, lambda runs: runs.resume(workflow, id))
+    consequence = "None of its code runs again, and none of its steps is undone. It cannot be resumed."
+    return plan("End", consequence, lambda runs: runs.end(workflow, id))
 
 
 async def _drain(apps: Apps, query: Query, *, undo: bool) -> None:

@@ -56,8 +56,9 @@ def utc_time(seconds: float) -> str:
 
 
 def print_json(value: Any) -> None:
-    """Print a value as indented JSON."""
-    click.echo(json.dumps(value, ensure_ascii=False, indent=2))
+    """Print a value as indented JSON that cannot control a terminal."""
+    text = json.dumps(value, ensure_ascii=False, indent=2)
+    click.echo(text if text.replace("\n", "").isprintable() else json.dumps(value, indent=2))
 
 
 def print_event(event: str, *, err: bool = False, **fields: Any) -> None:

@@ -27,6 +27,7 @@ BACKLOG_KINDS: Final = {
     "waiting": "waiting messages",
     "set_aside": "set-aside messages",
     "overdue": "overdue reminders",
+    "stuck": "stuck runs",
 }
 
 
