@@ -24,7 +24,7 @@ from quorate.errors import LimitExceeded, QuorateError
 _T = TypeVar("_T")
 _Entries = dict[tuple[Kind, bytes], Entry]
 _Answer = Message | QuorateError | None
-_Request = tuple[Commit, float, asyncio.Future[int]]
+_Request = tuple[Commit, float, object]
 
 ARGUMENTS_BYTES_MAX: Final[int]
 COMMITS_MAX: Final[int]
@@ -275,6 +275,7 @@ class BaseClusterStore:
         entry_row: Callable[[Address, Kind, bytes], bytes],
         encode_entry: Callable[[Entry], bytes],
     ) -> tuple[list[bytes], list[bytes], float]: ...
+    def _refuse(self, request: _Request, error: QuorateError) -> None: ...
     def _acknowledge(self, group: list[_Request], revision: int) -> None: ...
 
 @disjoint_base

@@ -1,4 +1,5 @@
 # distutils: language = c++
+# cython: auto_pickle=False
 """Everything that a successful call passes through, in the order in which it does.
 
 ::

@@ -4,6 +4,9 @@ cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
 
+cdef extern from "Python.h":
+    bint PyCFunction_Check(object value)
+
 cdef object ENCODE = msgspec.msgpack.Encoder().encode
 cdef object REPLACE = msgspec.structs.replace
 
@@ -239,8 +242,11 @@ cdef class BaseKeyState:
         entries = list(batch.entries.values()) if batch.entries else []
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
         self.sent_at = self.window.begin()
+        write = self.store.commit
+        if isinstance(self.store, BaseClusterStore) and PyCFunction_Check(write):  # nothing has wrapped the method
+            return (<BaseClusterStore>self.store).add(commit, self)  # which needs no future
         try:
-            future = self.store.commit(commit)
+            future = write(commit)
             if type(future) is not FUTURE:
                 future = asyncio.ensure_future(future)
         except Exception as error:
@@ -249,16 +255,26 @@ cdef class BaseKeyState:
         future.add_done_callback(self._receive)
 
     def _receive(self, future):
+        try:
+            version = future.result()
+        except (Exception, asyncio.CancelledError) as error:
+            self.receive(None, error)
+        else:
+            self.receive(version, None)
+
+    def _receive_error(self, error):
+        self.receive(None, error)
+
+    cdef receive(self, object version, object error):
+        """The commit in flight has ended."""
         cdef Batch batch = self.queue.pop(0)
         self.window.end(self.sent_at, True)
         if self.map_readers:
             self._tell_readers(batch)
-        try:
-            self._version = future.result()
-        except (Exception, asyncio.CancelledError) as error:
+        if error is not None:
             self._fail(batch, error)
         else:
-            self.committed = batch.head
+            self._version, self.committed = version, batch.head
             if self.queue:
                 self.send()
             if batch.entries:

@@ -6,7 +6,7 @@ GROUP_BYTES_MAX = 128 * 1024
 
 
 cdef class BaseClusterStore:
-    """Collects commits into groups. A request is a tuple of a commit, its timeout, and the future of its version."""
+    """Collects commits into groups. A request is a tuple of a commit, its timeout, and its key or a future."""
 
     cdef readonly object _requests
     cdef readonly set _transactions  # in flight
@@ -31,15 +31,18 @@ cdef class BaseClusterStore:
     def commit(self, Commit commit not None):
         """See :class:`StateStore`."""
         future = FUTURE(loop=self.loop)
-        self._requests.append((commit, self.timeout(), future))
+        self.add(commit, future)
+        return future
+
+    cdef add(self, Commit commit, object waiter):
+        self._requests.append((commit, self.timeout(), waiter))
         if self._is_flush_due:
-            pass
-        elif self._transactions or self._is_busy:
+            return
+        if self._transactions or self._is_busy:
             self._is_flush_due = True
             self.loop.call_soon(self._flush)
         else:  # a single commit does not wait for others
             self._flush()
-        return future
 
     def _next_group(self, Py_ssize_t operations_max):
         cdef dict group = {}
@@ -83,6 +86,19 @@ cdef class BaseClusterStore:
 
     def _acknowledge(self, list group not None, revision):
         cdef Commit commit
-        for commit, _, future in group:
-            if not future.done():
-                future.set_result(commit.version if commit.head is None else revision if commit.head else 0)
+        for commit, _, waiter in group:
+            version = commit.version if commit.head is None else revision if commit.head else 0
+            try:
+                if isinstance(waiter, BaseKeyState):
+                    (<BaseKeyState>waiter).receive(version, None)
+                elif not waiter.done():
+                    waiter.set_result(version)
+            except Exception as error:  # the other keys must still learn of their commits
+                self.loop.call_exception_handler({"message": "the end of a commit has raised", "exception": error})
+
+    def _refuse(self, request, error):
+        waiter = request[2]
+        if isinstance(waiter, BaseKeyState):
+            self.loop.call_soon(waiter._receive_error, error)  # the key may still be handing the commit over
+        elif not waiter.done():
+            waiter.set_exception(error)

@@ -286,7 +286,7 @@ cdef class BaseInvocation(Context):
         """Add to the changes what a later attempt needs to find. May wait."""
         # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
         if self.id is not None and (changes or self.has_called or not self.id.number or "/" in self.id.caller):
-            return keep_result(state, changes, self.id, RAW(result))
+            return keep_result(state, changes, self.id, self.result)
 
     cpdef object _clean_up(self, state, bint has_failed):
         """Do what is left before the key is free. May wait."""

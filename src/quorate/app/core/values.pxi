@@ -1,6 +1,7 @@
 # The cached value of a key, and the transaction of a call. state/view.py explains what a write does in which context.
 
 cdef object ANY = typing.Any
+cdef frozenset PLAIN_TYPES = frozenset({str, int, float, bool, bytes})  # these always read back as they are
 cdef object NOT_READY = object()
 
 MUST_WAIT = NOT_READY
@@ -74,7 +75,10 @@ cdef class BaseStateView:
         """Write the value. Return an awaitable if that has to wait, or else None."""
         self.attempted_writes += 1
         try:
-            data, misfit = <tuple?>self.checks.encode_state(value, self._expected)
+            if type(value) is self._expected and type(value) in PLAIN_TYPES:
+                data, misfit = ENCODE(value), None
+            else:
+                data, misfit = <tuple?>self.checks.encode_state(value, self._expected)
         except ENCODING_ERRORS as error:
             raise self._cannot_encode(error) from None
         if misfit:

@@ -61,7 +61,7 @@ _TIME: Final = struct.Struct(">d")
 _log = logging.getLogger("quorate.app")
 
 
-_Request: TypeAlias = tuple[Commit, float, "asyncio.Future[int]"]
+_Request: TypeAlias = tuple[Commit, float, object]
 
 
 @final
@@ -229,9 +229,8 @@ class ClusterStore(BaseClusterStore):
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
             if isinstance(error, InvalidArgument):  # too many operations, or too long a row
                 failure = LimitExceeded(str(error))
-            for _, _, future in group:
-                if not future.done():
-                    future.set_exception(copy.copy(failure))  # callers add their key to the message
+            for request in group:
+                self._refuse(request, copy.copy(failure))  # callers add their key to the message
             return
         self._acknowledge(group, revision)
 
