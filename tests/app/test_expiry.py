@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+import quorate.app as q
 from app.customers import declare
 from app.event_loop import in_event_loop
 from app.stored_rows import DAY, database, hold, on_every_store, rows, store
@@ -160,3 +161,23 @@ async def test_damaged_key_does_not_keep_others_from_expiring(caplog):
         await rig.clock.advance(WEEK + DAY)
         assert await stored_keys(rig) == {"a"}
     assert caplog.text.count("cannot remove what has expired in Customer 'a'") == 1
+
+
+@on_every_store
+@in_event_loop
+async def test_expiry_removes_index_rows(store):
+    app = q.App("visits")
+
+    @app.sharded(slots=2, expire=WEEK)
+    class Visit(q.Component[str]):
+        by_page = q.Index(str, lambda page: page)
+
+        @q.call
+        async def open(self, page: str) -> None:
+            await self.state.put(page)
+
+    async with run_app(app, store=store) as rig:
+        await Visit.at("anna").open("home")
+        assert await Visit.by_page.count("home") == 1
+        await rig.clock.advance(WEEK + DAY)
+        assert (await Visit.by_page.count("home"), await stored_keys(rig)) == (0, set())
