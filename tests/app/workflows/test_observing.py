@@ -98,7 +98,7 @@ async def test_reminder_of_a_stuck_run_is_not_overdue(world):
     await world.rig.clock.advance(DAY)
     worker = world.rig.running
     backlog = await BacklogCounter(worker.store, worker.watcher.table, worker.clock).count()
-    assert not any(pile.count for pile in msgspec.structs.astuple(backlog["Flow"]))
+    assert not any(pile and pile.count for pile in msgspec.structs.astuple(backlog["Flow"]))
 
 
 @in_event_loop
