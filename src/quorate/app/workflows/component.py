@@ -29,7 +29,7 @@ from quorate.app.workflows.journal import CHILD, VERSION, Entry, Error, Parent, 
 from quorate.app.workflows.program import POLICY, Program
 from quorate.app.workflows.stored import StoredRun
 from quorate.app.workflows.workflow import Workflow
-from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported
+from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Rejected, Unsupported
 from quorate.limits import SLOTS_MAX
 from quorate.mapping import models
 
@@ -76,14 +76,22 @@ class Runs(Component[str]):
     engine: Engine
     __quorate_program__: ClassVar[Program] = None  # type: ignore[assignment]
     _activation: Activation = None  # type: ignore[assignment]
+    _is_loaded = False
     _driver: Driver | None = None
     _waiters: set[asyncio.Future[None]] | None = None
 
-    async def on_activate(self) -> None:
-        """Read the record."""
-        self._stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
-        self._activation._needs_hook = False  # only a loaded run needs on_deactivate(), which costs as much as a step
-        await self._stored.load()
+    async def _load(self) -> StoredRun:
+        """Read the record once. An ``on_activate`` would keep each new run waiting for a task."""
+        if not self._is_loaded:
+            stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
+            try:
+                await stored.load()
+            except QuorateError as error:
+                raise Refused(error) from None
+            if not self._is_loaded:  # a stream runs beside calls
+                self._stored, self._is_loaded = stored, True
+                self._activation._needs_hook = False  # only a loaded run needs on_deactivate()
+        return self._stored
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
         """Give running steps a moment to finish."""
@@ -93,7 +101,7 @@ class Runs(Component[str]):
 
     async def on_reminder(self, name: str) -> None:
         """Load a run that has lost its worker or whose time has come, or clean up after its end."""
-        stored, is_timer = self._stored, name.encode() != RUNNING
+        stored, is_timer = await self._load(), name.encode() != RUNNING
         if not stored.exists:
             return
         self.__quorate_program__.extensions.resume(stored.record.headers)
@@ -131,8 +139,8 @@ class Runs(Component[str]):
         if self._driver is not None:
             self._driver.poke()
 
-    def _record(self, *, is_running: bool = False) -> Record:
-        if not self._stored.exists:
+    async def _record(self, *, is_running: bool = False) -> Record:
+        if not (await self._load()).exists:
             text = f"{self._activation} does not exist: it was never started, or its retention has passed"
             raise Refused(InvalidArgument(text))
         record = self._stored.record
@@ -143,7 +151,7 @@ class Runs(Component[str]):
     # For programs
 
     async def _start(self, input: Any) -> None:
-        program, stored = self.__quorate_program__, self._stored
+        program, stored = self.__quorate_program__, await self._load()
         digest = program.extensions.codec.digest(input, models.is_generated)
         with _refusing():
             if not stored.exists:
@@ -159,7 +167,7 @@ class Runs(Component[str]):
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
         program, role = self.__quorate_program__, f"the signal {signal.name}"
-        self._record(is_running=True)
+        await self._record(is_running=True)
         with _refusing():
             if signal.name not in program.signals:
                 known = ", ".join(program.signals) or "none"
@@ -171,20 +179,20 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancel."""
-        record = self._record()
+        record = await self._record()
         if record.ended is None and not record.cancel:
             await self._wake(cancel="requested")
 
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
-        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, self._record())
+        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, await self._record())
         return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[Entry]:
         """Yield the last entry, or after some seconds an open one whose name says what the run does."""
-        if has_waited := self._record().ended is None:
+        if has_waited := (await self._record()).ended is None:
             waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines
             waiters = self._waiters = self._waiters or set()
             waiters.add(waiter)
@@ -194,7 +202,7 @@ class Runs(Component[str]):
             finally:
                 waiters.discard(waiter)
                 deadlines.remove(waiter)
-        record = self._record()
+        record = self._stored.record
         if record.ended is not None:
             yield await self._stored.outcome()
             if has_waited and not self._waiters and len(self._activation._streams) == 1:
@@ -211,13 +219,13 @@ class Runs(Component[str]):
         with _refusing():
             if arguments:
                 await self._start(*self.__quorate__.methods["start"].decode_arguments(arguments))
-            self._record()
+            await self._record()
             await self._stored.add_parent(parent)
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
-        stored = self._stored
+        stored = await self._load()
         self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
         if stored.exists and stored.record.ended is None and stored.record.incarnation == incarnation:
             await stored.journal.put(CHILD + step, outcome)
@@ -230,7 +238,7 @@ class Runs(Component[str]):
     @read
     async def entries(self, after: str | None) -> Page:
         """Return a page of the journal."""
-        page, size = Page(self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False), 0
+        page, size = Page(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False), 0
         async for name, entry in self._stored.journal.items(after=after, limit=PAGE_ENTRIES + 1):
             size += len(entry.value) + len(entry.arguments) + len(entry.error.declared if entry.error else b"")
             if page.entries and (size > PAGE_BYTES or len(page.entries) == PAGE_ENTRIES):
@@ -242,14 +250,14 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def resume(self) -> None:
         """Try a stuck run again."""
-        if self._record(is_running=True).status != "stuck":
+        if (await self._record(is_running=True)).status != "stuck":
             raise Refused(InvalidArgument(f"{self._activation} is not stuck, so nothing was changed"))
         await self._wake(status="running", reason="", line="")
 
     @call(idempotent=True)
     async def terminate(self) -> None:
         """End the run without any of its code, and without compensations."""
-        self._record(is_running=True)
+        await self._record(is_running=True)
         if self._driver is not None:
             self._driver.conclude()
         await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
