@@ -1,0 +1,106 @@
+"""Quorate: three nodes, and a worker in a process of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import time
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+
+import quorate.app as q
+from peers.durable.common import PATIENCE, System, held_step, python, until
+from quorate import __version__, aio
+from quorate.app.admin.connection import open_admin
+from quorate.testing import ProcessCluster
+
+SLOTS = 64
+
+app = q.App("runs")
+
+
+@app.workflow(slots=SLOTS)
+class Count(q.Workflow[int, int]):
+    async def run(self, steps: int) -> int:
+        total = 0
+        for _ in range(steps):
+            total = await self.add(total)
+        return total
+
+    @q.step
+    async def add(self, total: int) -> int:
+        return total + 1
+
+
+@app.workflow(slots=SLOTS)
+class Held(q.Workflow[str, None]):
+    async def run(self, path: str) -> None:
+        await self.hold(path)
+
+    @q.step
+    async def hold(self, path: str) -> None:
+        await held_step(path)
+
+
+@app.workflow(slots=SLOTS)
+class Waiting(q.Workflow[None, int]):
+    wake = q.Signal(int)
+
+    async def run(self, input: None) -> int:
+        return await self.wake.wait(timeout=timedelta(days=30))
+
+
+@app.workflow(slots=1)
+class Timed(q.Workflow[int, list[float]]):
+    """Returns the time at which each of its steps ran."""
+
+    async def run(self, steps: int) -> list[float]:
+        return [await self.time() for _ in range(steps)]
+
+    @q.step
+    async def time(self) -> float:
+        return time.monotonic()
+
+
+def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
+    options = f"--url={url}", f"--store={store}", "--log-level=error"
+    return python("quorate", "app", "run", "peers.durable.quorate:app", *options)
+
+
+async def balanced(url: str, workers: int) -> None:
+    """Wait until so many workers have their shares of the slots."""
+    async with aio.connect(url, timeout=PATIENCE) as client, open_admin(client, app.name) as admin:
+
+        def has_shares(component: str) -> bool:
+            shares = Counter(claim.worker for claim in admin.table.claims.get(component, {}).values())
+            return list(shares.values()) == [SLOTS // workers] * workers
+
+        await until(lambda: all(map(has_shares, ("Count", "Held", "Waiting"))))
+
+
+async def count(steps: int) -> int:
+    run = Count.at(uuid.uuid4().hex, timeout=PATIENCE)
+    await run.start(steps)
+    return await run.result(timeout=PATIENCE)
+
+
+@contextlib.asynccontextmanager
+async def serve(program: str, folder: Path) -> AsyncIterator[System]:
+    async with contextlib.AsyncExitStack() as stack:
+        url = stack.enter_context(ProcessCluster(3, directory=folder / "nodes")).url
+        stack.enter_context(worker(url))
+        await stack.enter_async_context(app.connect(url))
+
+        async def hold(paths: list[str]) -> None:
+            stack.enter_context(worker(url))
+            await balanced(url, 2)
+            for path in paths:
+                await Held.at(Path(path).name, timeout=PATIENCE).start(path)
+
+        yield System(
+            f"Quorate {__version__}", "each step, on three nodes, of which two must have synced",
+            {"a worker process": count}, hold, "a second worker takes over",
+        )  # fmt: skip

@@ -1,0 +1,85 @@
+"""Restate: one server, and a worker under Granian. The caller posts over a Unix socket."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import restate
+
+from peers.durable.common import System, free_port, held_step, process, python, until, when_ready
+from peers.restate_counter import Http
+
+JSON = "content-type: application/json"
+
+
+async def add(total: int) -> int:
+    return total + 1
+
+
+async def count(context: Any, steps: int) -> int:
+    total = 0
+    for _ in range(steps):
+        total = await context.run_typed("add", add, total=total)
+    return total
+
+
+async def hold(context: Any, path: str) -> None:
+    await context.run_typed("hold", held_step, path=path)
+
+
+def create_app() -> Any:
+    workflow, service = restate.Workflow("Workflow"), restate.Service("Service")
+    workflow.main()(count)
+
+    async def count_once(context: Any, steps: int) -> int:
+        return await count(context, steps)
+
+    service.handler()(count_once)
+    service.handler()(hold)
+    return restate.app([workflow, service])
+
+
+@contextlib.asynccontextmanager
+async def serve(program: str, folder: Path) -> AsyncIterator[System]:
+    port = free_port()
+    granian = f"granian --interface asginl --http 2 --loop uvloop --host 127.0.0.1 --port {port} --log-level critical"
+    worker = [*granian.split(), "--factory", "peers.durable.restate:create_app"]
+    server = "--listen-mode unix --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 --node-name one --log-filter error"
+    settings = {"RESTATE_DISABLE_TELEMETRY": "true", "RESTATE_DEFAULT_RETRY_POLICY__INITIAL_INTERVAL": "10ms"}
+    admin, ingress = Http(folder / "one" / "admin.sock"), Http(folder / "one" / "ingress.sock")
+
+    async def as_workflow(steps: int) -> int:
+        return int(await ingress.post(f"/Workflow/{uuid.uuid4()}/count", JSON, str(steps)))
+
+    async def as_service(steps: int) -> int:
+        return int(await ingress.post("/Service/count_once", f"{JSON}\r\nidempotency-key: {uuid.uuid4()}", str(steps)))
+
+    with contextlib.ExitStack() as stack:
+
+        async def start_held(paths: list[str]) -> None:
+            stack.enter_context(python(*worker))  # shares the port, as if behind a load balancer
+            await until(lambda: _listeners(port) > listeners)
+            for path in paths:
+                await ingress.post("/Service/hold/send", JSON, json.dumps(path))
+
+        stack.enter_context(python(*worker))
+        stack.enter_context(process(program, *server.split(), f"--base-dir={folder}", **settings))
+        await when_ready(lambda: admin.post("/deployments", JSON, json.dumps({"uri": f"http://127.0.0.1:{port}"})))
+        await when_ready(lambda: as_workflow(1))
+        listeners = _listeners(port)
+        version = subprocess.check_output([program, "--version"], text=True).split()[1]
+        yield System(
+            f"Restate {version}", "each step, on one server",
+            {"workflow": as_workflow, "service with an idempotency key": as_service}, start_held,
+            "the server retries on a second worker, after 10 ms",
+        )  # fmt: skip
+
+
+def _listeners(port: int) -> int:
+    return Path("/proc/self/net/tcp").read_text().count(f":{port:04X} 00000000:0000 0A")

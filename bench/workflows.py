@@ -1,0 +1,151 @@
+"""Workflows of trivial steps, next to Restate, DBOS and Temporal's development server: `python bench/workflows.py`.
+
+Each system runs alone, in a private network (`unshare`, `ip`) and without telemetry, in the fastest of its styles.
+
+    --restate PROGRAM     npm: @restatedev/restate-server, and `pip install restate-sdk granian uvloop`
+    --temporal PROGRAM    conda-forge: temporalio-cli, and `pip install temporalio`
+    --dbos                PostgreSQL, and `pip install dbos`
+
+The waiting runs need PostgreSQL and asyncpg.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import importlib
+import os
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
+
+from peers.durable.common import Run, System, until
+
+STEPS = (1, 3, 10)
+CALLERS = 64
+HELD_RUNS = 16
+
+
+class Result(NamedTuple):
+    system: System
+    styles: dict[int, str]
+    """By the number of callers."""
+    rates: dict[int, float]
+    milliseconds: dict[int, float]
+    """Both by the number of steps."""
+    recovery_seconds: float
+
+
+async def load(run: Run, steps: int, callers: int, seconds: float) -> tuple[float, float]:
+    """Return the runs a second, and the median milliseconds of one."""
+    start, durations = time.perf_counter(), []
+
+    async def keep_running() -> None:
+        while (started := time.perf_counter()) < start + seconds:
+            assert await run(steps) == steps
+            durations.append(time.perf_counter() - started)
+
+    await asyncio.gather(*(keep_running() for _ in range(callers)))
+    return len(durations) / (time.perf_counter() - start), 1e3 * statistics.median(durations)
+
+
+async def recover(system: System, folder: Path) -> float:
+    """Kill a worker in the middle of steps, and return the seconds until the last of them has begun again."""
+    paths = [folder / f"held-{number}" for number in range(HELD_RUNS)]
+    await system.hold(list(map(str, paths)))
+    await until(lambda: all(path.exists() for path in paths))
+    victim = Counter(path.read_text() for path in paths).most_common(1)[0][0]
+    marks = [path.with_suffix(".again") for path in paths if path.read_text() == victim]
+    assert not any(mark.exists() for mark in marks), "a step was repeated before the kill"
+    killed = time.monotonic()
+    os.kill(int(victim), signal.SIGKILL)
+    system.after_kill()
+    await until(lambda: all(mark.exists() for mark in marks))
+    return max(float(mark.read_text()) for mark in marks) - killed
+
+
+async def measure(name: str, program: str, options: argparse.Namespace) -> Result:
+    serve = importlib.import_module(f"peers.durable.{name}").serve
+    with tempfile.TemporaryDirectory() as folder:
+        async with serve(program, Path(folder)) as system:
+            styles, figures = {}, {}
+            for callers in 1, CALLERS:
+                trials = {}
+                for style, run in system.styles.items():
+                    await load(run, 1, callers, 0.1)  # opens connections
+                    trials[style], _ = await load(run, 3, callers, options.seconds / 2)
+                styles[callers] = max(trials, key=trials.__getitem__)
+                for steps in STEPS:
+                    run = system.styles[styles[callers]]
+                    rounds = [await load(run, steps, callers, options.seconds) for _ in range(options.rounds)]
+                    figures[callers, steps] = [statistics.median(column) for column in zip(*rounds, strict=True)]
+            rates = {steps: figures[CALLERS, steps][0] for steps in STEPS}
+            milliseconds = {steps: figures[1, steps][1] for steps in STEPS}
+            return Result(system, styles, rates, milliseconds, await recover(system, Path(folder)))
+
+
+def print_results(results: list[Result]) -> None:
+    def row(label: str, values: list[float], form: str, is_rate: bool = False) -> None:
+        ours, *peers = values
+        ratio = f"{ours / (max if is_rate else min)(peers):.2f}" if peers else "–"
+        print(f"| {label} | {' | '.join(format(value, form) for value in values)} | {ratio} |")
+
+    print(f"| | {' | '.join(result.system.name for result in results)} | Quorate / best peer |")
+    print(f"|---|{'---:|' * (len(results) + 1)}")
+    names = {steps: f"{steps} step{'s' * (steps > 1)}" for steps in STEPS}
+    for steps, name in names.items():
+        row(f"{name}, {CALLERS} callers, runs a second", [result.rates[steps] for result in results], ",.0f", True)
+    for steps, name in names.items():
+        row(f"{name}, one caller, median ms", [result.milliseconds[steps] for result in results], ".1f")
+    row("worker killed → its runs continue, ms", [1e3 * result.recovery_seconds for result in results], ",.0f")
+    print(f"\n| | style for one caller / {CALLERS} | what is synced | after the kill |\n|---|---|---|---|")
+    for system, styles, *_ in results:
+        print(f"| {system.name} | {' / '.join(dict.fromkeys(styles.values()))} | {system.syncs} | {system.recovery} |")
+    print(flush=True)
+
+
+def isolate_network() -> None:
+    """Start this program again with only a loopback device. PostgreSQL refuses a user who is mapped to root."""
+    if os.environ.get("BENCH_NETWORK") != "private":
+        os.environ["BENCH_NETWORK"] = "private"
+        user = ["--map-current-user", "--keep-caps"] if os.geteuid() else []
+        shell = ["sh", "-c", 'PATH=$PATH:/usr/sbin ip link set lo up && exec "$@"', "sh"]
+        os.execvp("unshare", ["unshare", *user, "--net", *shell, sys.executable, *sys.argv])
+
+
+def main() -> None:
+    parts = ["peers", "waiting", "long"]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
+    parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
+    parser.add_argument("--dbos", action="store_const", const="dbos")
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
+    options = parser.parse_args()
+    if options.waiting <= 10_000:
+        parser.error(f"invalid --waiting {options.waiting}: expected more than the 10,000 that it is compared with")
+    peers = {name: program for name in ("restate", "dbos", "temporal") if (program := getattr(options, name))}
+    if peers:
+        isolate_network()
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", flush=True)
+    run = asyncio.run
+    with contextlib.suppress(ImportError):
+        run = importlib.import_module("uvloop").run
+    if "peers" in options.only:
+        print_results([run(measure(name, program, options)) for name, program in ({"quorate": ""} | peers).items()])
+    if "waiting" in options.only:
+        run(importlib.import_module("peers.durable.scale").print_waiting_runs(options.waiting))
+    if "long" in options.only:
+        run(importlib.import_module("peers.durable.scale").print_long_run())
+
+
+if __name__ == "__main__":
+    main()
