@@ -55,10 +55,10 @@ class Waiting(q.Workflow[None, int]):
 
 @app.workflow(slots=1)
 class Timed(q.Workflow[int, list[float]]):
-    """Returns the time at which each of its steps ran."""
+    """Returns the times at which its last twenty steps ran."""
 
     async def run(self, steps: int) -> list[float]:
-        return [await self.time() for _ in range(steps)]
+        return [await self.time() for _ in range(steps)][-20:]
 
     @q.step
     async def time(self) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 import statistics
 import time
@@ -20,7 +21,6 @@ FEW = 10_000
 SIGNALS = 300
 KILLS = 5
 LATE_STEP = 9000
-WINDOW = 10
 LONG_RUNS = 3
 
 COPY = """
@@ -121,17 +121,15 @@ async def print_waiting_runs(many: int) -> None:
 
 
 async def print_long_run() -> None:
-    """Print the medians of the steps around the two places. Short runs between the long ones add early steps."""
+    """Print the medians of the twenty steps around each place. Short and long runs take turns."""
     durations: dict[int, list[float]] = {10: [], LATE_STEP: []}
     with ProcessCluster(3) as cluster, worker(cluster.url):
         async with app.connect(cluster.url):
-            for number, steps in enumerate([LATE_STEP + WINDOW, 2 * WINDOW, 2 * WINDOW] * LONG_RUNS):
+            for number, place in enumerate([LATE_STEP, 10] * LONG_RUNS):
                 run = Timed.at(str(number), timeout=PATIENCE)
-                await run.start(steps)
+                await run.start(place + 10)
                 times = await run.result(timeout=PATIENCE)
-                for place, samples in durations.items():
-                    steps_there = range(place - WINDOW + 1, min(place + WINDOW, steps))
-                    samples += [times[step] - times[step - 1] for step in steps_there]
+                durations[place] += [later - earlier for earlier, later in itertools.pairwise(times)]
     early, late = (1e3 * statistics.median(samples) for samples in durations.values())
     print(f"| one long run | step 10 | step {LATE_STEP:,} | ratio |\n|---|---:|---:|---:|")
     print(f"| time of a step, ms | {early:.2f} | {late:.2f} | {late / early:.2f} |\n", flush=True)
