@@ -115,7 +115,7 @@ def test_serve_a_frame_of_32_reads(benchmark: Any, running: q.Running) -> None:
     def measure() -> None:
         unused: Any = SimpleNamespace(has_stalled=lambda now: False)
         connection, written = connect(lambda messages: dispatcher.receive(messages))
-        dispatcher = RemoteDispatcher(Recipients(host, unused, unused, unused), unused, connection)
+        dispatcher: RemoteDispatcher = RemoteDispatcher(Recipients(host, unused, unused, unused), unused, connection)
 
         def serve() -> None:
             host.facilities.capacity.spent = 0.0  # as in a new pass of the loop

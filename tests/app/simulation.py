@@ -25,7 +25,7 @@ from app.referee import Referee, value_of
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
-from quorate.app.core._core import Deadlines, use_clock
+from quorate.app.core._core import Deadlines
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.host import Host
 from quorate.app.hosting.problems import Problems
@@ -292,7 +292,6 @@ class Simulation:
         import quorate.recipes.group as clocked
 
         clock = clocked.time
-        use_clock(clock.monotonic)
         for name, module in list(sys.modules.items()):
             if name.startswith(("quorate.app", "quorate.api")) and getattr(module, "time", None) is time:
                 self._patched.append((module, time))
@@ -305,7 +304,6 @@ class Simulation:
                 process.end()
         for module, original in self._patched:
             module.time = original
-        use_clock(None)
         self.rig.__exit__(None, None, None)
 
     # Events

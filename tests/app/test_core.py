@@ -2,9 +2,12 @@
 
 import asyncio
 import contextvars
+import dataclasses
+import enum
 import gc
 import inspect
 import logging
+import time
 import traceback
 import tracemalloc
 
@@ -13,6 +16,7 @@ import pytest
 import quorate.app as q
 from app.frame_fuzzer import fuzz
 from app.rig import Counter, Gate, rigged, until
+from quorate.app.model.context import current
 
 
 def test_frame_parser_survives_damaged_streams(monkeypatch):
@@ -141,3 +145,78 @@ async def test_calls_leave_no_garbage_and_no_memory_behind(rig):
     finally:
         tracemalloc.stop()
         gc.enable()
+
+
+class Names(str, enum.Enum):
+    CELL = "Cell"
+
+    def __str__(self):
+        return self.value
+
+
+@dataclasses.dataclass
+class Picky:
+    number: int
+
+    def __post_init__(self):
+        if current.get() is None:  # only in the caller
+            next(iter(()))
+
+
+@rigged
+async def test_unusual_classes_and_values_behave_as_in_python(rig):
+    tasks = []
+
+    @dataclasses.dataclass(slots=True)  # replaces the class by a copy
+    @rig.app.sharded(name=Names.CELL)
+    class Cell(q.Component[str]):
+        @q.call
+        async def write(self) -> int:
+            self.state.attempted_writes = 2**31 - 1
+            await self.state.map("items", int).put("a", 1)
+            tasks.append(asyncio.current_task())
+            return 1
+
+        @q.read
+        async def picky(self) -> Picky:
+            return Picky(1)
+
+    await rig.start()
+    assert await Cell.at("a", timeout=60).write() == 1
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        await Cell.at("a", timeout=60).picky()
+    await tasks[0]
+    assert inspect.getcoroutinestate(tasks[0].get_coro()) == inspect.CORO_CLOSED
+    with pytest.raises(RuntimeError, match="cannot reuse"):
+        tasks[0].get_coro().send(None)
+
+
+@rigged
+async def test_method_that_cancels_its_own_task_and_returns_spares_the_next_call(rig):
+    @rig.app.sharded(slots=1)
+    class Cell(q.Component[str]):
+        @q.call
+        async def work(self, cancels: bool) -> bool:
+            if cancels:
+                return asyncio.current_task().cancel()
+            await asyncio.sleep(0)
+            return True
+
+    await rig.start()
+    for _ in range(3):  # the first call of each round uses up the spare task
+        calls = [Cell.at(key, timeout=60).work(key == "b") for key in "abc"]
+        assert await asyncio.gather(*calls) == [True] * 3
+
+
+@rigged
+async def test_compiled_code_follows_a_clock_that_a_test_has_replaced(rig, monkeypatch):
+    @rig.app.sharded(slots=1)
+    class Cart(Counter):
+        @q.call(idempotent=True)
+        async def pass_on(self) -> int:
+            return await Cart.at("inner").add(1)
+
+    monotonic = time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 100_000)  # as freezegun does with tick=True
+    await rig.start()
+    assert await Cart.at("outer").pass_on() == 1

@@ -42,7 +42,7 @@ def is_model(cls: Any) -> bool:
     return main is not None and is_pydantic(cls) and main.BaseModel in cls.__mro__
 
 
-_is_model_class: Final = functools.lru_cache(maxsize=1024)(is_model)
+_is_model_class: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=1024)(is_model)
 
 
 @functools.lru_cache(maxsize=1024)

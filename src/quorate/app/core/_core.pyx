@@ -38,6 +38,7 @@ from posix.unistd cimport getpid
 
 import asyncio
 import itertools
+import time
 import types
 import typing
 from asyncio.tasks import _enter_task, _leave_task

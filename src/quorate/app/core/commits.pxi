@@ -4,9 +4,6 @@ cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
 
-cdef extern from "Python.h":
-    bint PyCFunction_Check(object value)
-
 cdef object ENCODE = msgspec.msgpack.Encoder().encode
 cdef object REPLACE = msgspec.structs.replace
 
@@ -139,7 +136,7 @@ cdef class BaseKeyState:
     """The head of one key, and the queue of its commits."""
 
     cdef readonly object slot, address
-    cdef readonly str shown
+    cdef readonly object shown
     cdef public int users
     cdef public bint is_loaded
     cdef public Head committed  # the durable head
@@ -155,7 +152,7 @@ cdef class BaseKeyState:
     cdef Window window
     cdef double sent_at
 
-    def __init__(self, slot, address, str shown, Head head not None):
+    def __init__(self, slot, address, shown, Head head not None):
         self.slot, self.address, self.shown, self.committed, self.latest = slot, address, shown, head, head
         self.store, self.window, self.queue, self._version = slot.storage.store, slot.storage.window, [], 0
 

@@ -10,7 +10,7 @@ cdef class Context(Steps):
     code does.
     """
 
-    cdef public str name
+    cdef public object name
     cdef public object runtime  # set when the code starts
     cdef public object deadline  # a time, or None
     cdef public tuple chain  # the components that wait for it, outermost first; calling one of them would never end
@@ -21,7 +21,7 @@ cdef class Context(Steps):
     cdef public int open_calls  # how many of its nested idempotent calls may still be running
     cdef public bint is_read, is_stream, has_called, has_written
 
-    def __init__(self, str name):
+    def __init__(self, name):
         self.name, self.chain = name, ()
 
 

@@ -79,7 +79,7 @@ cdef class BaseInvocation(Context):
     cdef double resumed_at  # when its task last resumed it
     cdef double resumed_seconds, claimed_seconds  # how long it has run in such steps, and how long it was expected to
 
-    def __init__(self, str kind, str name, limit, double start_by=INFINITY):
+    def __init__(self, str kind, name, limit, double start_by=INFINITY):
         self.kind, self.name, self.limit, self.start_by, self.chain = kind, name, limit, start_by, ()
 
     def _accept(self, Call call not None, BaseMethod method not None, BaseLine line not None, send, double arrived_at):
@@ -115,6 +115,8 @@ cdef class BaseInvocation(Context):
     # The machine
 
     cdef object proceed(self, object value):
+        if self.stage > CLEANING_UP:
+            raise RuntimeError("cannot reuse already awaited coroutine")
         cdef BaseActivation activation = self.activation
         cdef BaseStateView state = activation.state
         if self.stage == WAITING:

@@ -259,6 +259,8 @@ cdef class Outgoing(Awaitable):
             self.stage = ROUTING
             return self.wait(self.caller._retry(self, error))
         self.finish()
+        if isinstance(error, StopIteration):  # from a codec; `await` would take it for the result
+            raise RuntimeError("coroutine raised StopIteration") from error
         if isinstance(error, QuorateError) and not self.is_raw:
             self.caller._raise(error, self.reference)
         raise error

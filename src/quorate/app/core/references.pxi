@@ -39,8 +39,8 @@ def find_runtime(list running not None, search):
 cdef class BaseMethod:
     """The codecs of a method, and what callers and workers ask about it in every call."""
 
-    cdef public str component, name, kind, path
-    cdef public object timeout, function, signature
+    cdef public str kind, path
+    cdef public object component, name, timeout, function, signature
     cdef public list keywords, _names
     cdef public bint is_read, is_cast, is_stream, is_exactly_once
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result

@@ -28,19 +28,14 @@ cdef extern from *:
     ctypedef PySendResult (*sendfunc)(object, object, PyObject **) except PYGEN_ERROR
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
     bint PyCoro_CheckExact(object value)
+    bint PyCFunction_Check(object value)
     void quorate_set_send(PyTypeObject *type, sendfunc send)
 
-cdef object simulated_clock = None
 
-
-def use_clock(clock):
-    """Let a simulation replace ``time.monotonic`` in this module. None restores it."""
-    global simulated_clock
-    simulated_clock = clock
-
-
-cdef inline double read_clock() except? -1:
-    return monotonic() if simulated_clock is None else simulated_clock()
+cdef double read_clock() except? -1:
+    """Return ``time.monotonic()``. A test may have replaced that function, and the event loop follows it."""
+    clock = time.monotonic
+    return monotonic() if PyCFunction_Check(clock) else clock()
 
 
 cdef class Steps:

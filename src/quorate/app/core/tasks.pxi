@@ -16,11 +16,12 @@ cdef class Spare(Awaitable):
     cdef object variables  # the context variables of the adopted invocation
     cdef object idle  # the future for which the task waits until then
     cdef object first  # what the first step has yielded
-    cdef bint has_first
+    cdef bint has_first, is_idling
 
     cdef object step(self, object value, object error):
         if self.variables is None:
             if error is None:
+                self.is_idling = True
                 return self.hand_to_task(self.idle)
             self.awaiting = None
             self.idle.cancel()
@@ -49,9 +50,13 @@ cdef class Spare(Awaitable):
 
     def __getattr__(self, str name):
         """Debuggers and AnyIO inspect the coroutine of a task."""
-        if self.invocation is None or not name.startswith("cr_"):
-            raise AttributeError(name)
-        return getattr(self.invocation.awaiting, name)
+        if name.startswith("cr_") and self.invocation is not None and self.invocation.awaiting is not None:
+            return getattr(self.invocation.awaiting, name)
+        if name in ("cr_running", "cr_suspended"):
+            return False
+        if name in ("cr_frame", "cr_await"):
+            return None
+        raise AttributeError(name)
 
 
 make_awaitable(Spare)
@@ -71,7 +76,8 @@ cdef class Starter:
     cdef object start(self, BaseInvocation invocation):
         """Return the task of the invocation, or None if it has ended in its first step. No task may be running."""
         cdef Spare spare = self.spare
-        if spare is None or spare.idle.done():
+        # Cancelling a task that has not had its first step leaves only a flag.
+        if spare is None or spare.idle.done() or (not spare.is_idling and self.task._must_cancel):
             spare = self.spare = Spare.__new__(Spare)
             spare.idle = self.loop.create_future()
             self.task = self.variables.copy().run(asyncio.Task, spare, loop=self.loop, name="quorate.app invocation")

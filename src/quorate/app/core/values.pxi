@@ -14,7 +14,7 @@ cdef class BaseStateView:
     cdef readonly object definition
     cdef public object refusal  # why this instance may not write any more
     cdef public object eraser  # a tuple of the context that has erased the key; another could write the state back
-    cdef public int attempted_writes  # since the transaction began; one that raised counts as dropped
+    cdef public int64_t attempted_writes  # since the transaction began; one that raised counts as dropped
     cdef public tuple _memory  # the value of a component with state="memory"
     cdef public object _read_as  # the type as which the value was read; False once this instance has replaced it
     cdef public object _ended  # an event for the end of the transaction

@@ -143,6 +143,6 @@ class Component(Generic[K]):
         Raises ConfigError outside of a running app, and InvalidArgument for a key of the wrong type.
         """
         definition = cls.__quorate__
-        if definition is None or definition.cls is not cls:
+        if definition is None or (definition.cls is not cls and "__quorate__" not in vars(cls)):
             raise ConfigError(f"{cls.__name__} does not belong to an app: decorate it, as with @app.sharded()")
         return definition.reference(key, timeout, node, worker, idempotency_key)
