@@ -17,6 +17,7 @@ import quorate.app as q
 from app.frame_fuzzer import fuzz
 from app.rig import Counter, Gate, rigged, until
 from quorate.app.model.context import current
+from quorate.app.state import cluster
 
 
 def test_frame_parser_survives_damaged_streams(monkeypatch):
@@ -220,3 +221,26 @@ async def test_compiled_code_follows_a_clock_that_a_test_has_replaced(rig, monke
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 100_000)  # as freezegun does with tick=True
     await rig.start()
     assert await Cart.at("outer").pass_on() == 1
+
+
+@rigged
+async def test_key_goes_on_after_an_unexpected_error_in_the_cluster_store(rig, monkeypatch):
+    Cart = rig.app.sharded(slots=1)(type("Cart", (Counter,), {}))
+    await rig.start()
+    errors, fence = [MemoryError()], cluster._fence
+
+    def fail_once(*claim):
+        if errors:
+            raise errors.pop()
+        return fence(*claim)
+
+    monkeypatch.setattr(cluster, "_fence", fail_once)
+    assert [await Cart.at("a", timeout=10).add(1), await Cart.at("a").add(1), errors] == [1, 2, []]
+
+
+@rigged
+async def test_store_may_have_no_limits(rig):
+    Cart = rig.app.sharded(slots=1)(type("Cart", (Counter,), {}))
+    await rig.start(tapped=True)
+    rig.store.value_max = rig.store.entries_max = float("inf")
+    assert await asyncio.gather(Cart.at("a").add(1), Cart.at("a", idempotency_key="k").add(1)) in ([1, 2], [2, 1])

@@ -176,7 +176,7 @@ cdef class BaseKeyState:
         if slot.indexer is not None and "value" in changes.fields:
             slot.indexer.update(self.latest, changes, self.shown)
         cdef Head head = changes.new_head(self.address, self.latest)
-        if changes.entries and len(changes.entries) > <Py_ssize_t>self.store.entries_max:
+        if changes.entries and len(changes.entries) > <double>self.store.entries_max:
             batch = self._bundle(head, changes)
         else:
             if not was_idle and self.last_batch().is_open:
@@ -196,7 +196,8 @@ cdef class BaseKeyState:
 
     cdef Batch enqueue(self, Head head, dict entries, bint is_deletion, Py_ssize_t growth):
         """Add to the last batch, or to a new one. ``growth`` bounds that of the head, unless it is negative."""
-        cdef Py_ssize_t size_max = <Py_ssize_t>self.store.value_max // 2, size = 0
+        cdef double size_max = <double>self.store.value_max / 2  # a user's store may say that it is infinite
+        cdef Py_ssize_t size = 0
         cdef Batch batch = self.last_batch()
         cdef bytes data = None
         cdef Entry entry
@@ -213,7 +214,7 @@ cdef class BaseKeyState:
         if (
             batch is None
             or not batch.is_open
-            or len(batch.entries) + len(entries) > <Py_ssize_t>self.store.entries_max
+            or len(batch.entries) + len(entries) > <double>self.store.entries_max
             or batch.size + size + self.size > size_max
         ):
             batch = Batch.__new__(Batch)
@@ -231,7 +232,7 @@ cdef class BaseKeyState:
     def _send(self):
         self.send()
 
-    cdef send(self):
+    cdef send(self, bint has_waited=False):
         cdef Batch batch = self.queue[0]
         batch.is_open = False
         if batch.writes_head and batch.data is None:
@@ -239,10 +240,10 @@ cdef class BaseKeyState:
         entries = list(batch.entries.values()) if batch.entries else []
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
         self.sent_at = self.window.begin()
-        write = self.store.commit
-        if isinstance(self.store, BaseClusterStore) and PyCFunction_Check(write):  # nothing has wrapped the method
-            return (<BaseClusterStore>self.store).add(commit, self)  # which needs no future
         try:
+            write = self.store.commit
+            if isinstance(self.store, BaseClusterStore) and PyCFunction_Check(write):  # nothing has wrapped the method
+                return (<BaseClusterStore>self.store).add(commit, self, has_waited)  # which needs no future
             future = write(commit)
             if type(future) is not FUTURE:
                 future = asyncio.ensure_future(future)
@@ -273,7 +274,7 @@ cdef class BaseKeyState:
         else:
             self._version, self.committed = version, batch.head
             if self.queue:
-                self.send()
+                self.send(True)
             if batch.entries:
                 self._note_stored(batch.entries)
             batch.finish(None)

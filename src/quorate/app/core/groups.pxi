@@ -31,11 +31,12 @@ cdef class BaseClusterStore:
     def commit(self, Commit commit not None):
         """See :class:`StateStore`."""
         future = FUTURE(loop=self.loop)
-        self.add(commit, future)
+        self.add(commit, future, False)
         return future
 
-    cdef add(self, Commit commit, object waiter):
-        self._requests.append((commit, self.timeout(), waiter))
+    cdef add(self, Commit commit, object waiter, bint has_waited):
+        # A commit that has waited for the one before it is sent in the context of some other call.
+        self._requests.append((commit, self.core.timeout if has_waited else self.timeout(), waiter))
         if self._is_flush_due:
             return
         if self._transactions or self._is_busy:

@@ -113,7 +113,7 @@ cdef bint fit(BaseStateView state, BaseChanges changes, tuple results, object re
     cdef BaseKeyState key = state.key
     cdef Head head = key.latest
     cdef tuple value = changes.fields.get("value", head.value)
-    cdef Py_ssize_t room = <Py_ssize_t>key.store.value_max - (len(value[0]) if value else 0)
+    cdef double room = <double>key.store.value_max - (len(value[0]) if value else 0)
     if room < 0 or key.size + len(result) + 2 * OVERHEAD_SIZE <= room:
         return True  # a value that is too large by itself is for the store to judge
     return len(ENCODE((results, head.generations, changes.generations, head.indexed))) + OVERHEAD_SIZE <= room

@@ -99,7 +99,7 @@ cdef class BaseStateView:
             self._memory = value
             return None
         if not has_waited and (
-            not key.is_loaded or (value and key.size + len(value[0]) > <Py_ssize_t>key.store.value_max // 2)
+            not key.is_loaded or (value and key.size + len(value[0]) > <double>key.store.value_max / 2)
         ):
             return self._prepare_and_write(value)
         schema = self.cls.schema

@@ -221,7 +221,7 @@ class ClusterStore(BaseClusterStore):
     def _write(self, group: list[_Request]) -> Flow[None]:
         try:
             revision = yield from self._transact(group)
-        except QuorateError as error:
+        except Exception as error:
             if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
                 for request in group:
                     self._start([request])
