@@ -236,7 +236,8 @@ class Driver:
         if self._engine.replays_always and self._may_reload():
             await self._in_turn(self.load)
             return
-        if not (has_verdict or must_store or (record.cancel == "requested" and not replay.is_ending)):
+        is_held = has_verdict or must_store or (record.cancel == "requested" and not replay.is_ending)
+        if (replay.changed or self._ready) and not is_held:
             self._launch()
         if self._is_at_rest:
             await self._rest()
@@ -315,10 +316,7 @@ class Driver:
 
     def _launch(self) -> None:
         replay = self.replay
-        if replay.changed:
-            self._ready += [step.key for step in replay.changed]
-            replay.changed.clear()
-        ready, self._ready = self._ready, []
+        ready, self._ready, replay.changed = self._ready + replay.changed, [], []
         for key in ready:
             step, paused = replay.steps.get(key), self._paused.get(key)
             if step is None:
@@ -374,7 +372,7 @@ class Driver:
     async def _store_one(self) -> tuple[str, Entry]:
         attempt = self._finished.pop(0)
         key, entry = self._number(attempt.step.key, attempt.entry)
-        await self._stored.journal.put(key, entry)
+        await self._stored.write(key, entry)
         return key, entry
 
     # Transactions
@@ -451,23 +449,21 @@ class Driver:
         outcomes, size = [], 0
         if (event := await self._next_event(fields)) is not None:  # first, because another outcome may end its wait
             outcomes.append(self._number(*event))
-            await stored.journal.put(*event)
+            await stored.write(*event)
             size, self._is_poked = len(event[1].value), True  # there may be another one
         for _ in range(min(len(self._finished), stored.state.key.slot.storage.store.entries_max - 6)):
             entry = self._finished[0].entry
             if size and size + _size_of(entry) > stored.value_max:
                 break
             step, size = self._finished.pop(0).step, size + _size_of(entry)
-            await stored.journal.put(*self._number(step.key, entry))
+            await stored.write(*self._number(step.key, entry))
             if entry.ended is None:
                 self._paused[step.key] = entry
             else:
                 outcomes.append((step.key, entry))
         self._ready += [key for key, entry in self._paused.items() if not self._must_wait(replay.steps[key], entry)]
         has_work = outcomes or self._attempts or self._finished or self._ready
-        is_waiting = not (
-            has_work or any(step.key in replay.steps and step.key not in self._paused for step in replay.changed)
-        )
+        is_waiting = not (has_work or any(key in replay.steps and key not in self._paused for key in replay.changed))
         waits = [step for step in replay.waits.values() if event is None or step.key != event[0]]
         ends = [*(step.until for step in waits), *(entry.until for entry in self._paused.values())]
         times = [time for time in ends if time is not None]

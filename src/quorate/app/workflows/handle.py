@@ -18,7 +18,7 @@ from quorate.app.model.codec import Codec
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.workflows.journal import Entry, WorkflowStatus
-from quorate.app.workflows.program import Program, StepContext, stack_of
+from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
 
@@ -41,7 +41,7 @@ def current_replay(action: str) -> Replay:
         return context.replay
     if isinstance(context, StepContext):
         reason = f"{action} is used inside the step {context.name}(): use it in run(), or call a plain method instead"
-        context.mistake = reason, context.program.line_in(stack_of(sys._getframe()))
+        context.mistake = reason, context.program.line_at(sys._getframe())
         raise ConfigError(reason)
     raise ConfigError(
         f"{action} works only inside run() of a workflow: start a run with `await Workflow.at(id).start()`"

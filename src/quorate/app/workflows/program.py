@@ -7,7 +7,9 @@ import functools
 import inspect
 import itertools
 import os
+import traceback
 from collections.abc import Callable, Iterable, Iterator
+from hashlib import blake2b
 from types import FrameType
 from typing import Any, Final, NamedTuple, final
 
@@ -17,15 +19,16 @@ from quorate.app.model.annotations import name_of
 from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.fidelity import is_equal
+from quorate.app.model.fidelity import SCALARS, is_equal
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "Policy", "Program", "StepContext", "stack_of"]
+__all__ = ["POLICY", "Policy", "Program", "StepContext"]
 
 POLICY: Final = "__quorate_step__"
+NEAR_FRAMES: Final = 4
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
@@ -48,13 +51,6 @@ class StepContext(Context):
         self.program = program
         self.step_id = step_id
         self.mistake: tuple[str, str] | None = None
-
-
-def stack_of(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
-    """Yield a frame and its callers, each with its line."""
-    while frame is not None:
-        yield frame, frame.f_lineno
-        frame = frame.f_back
 
 
 @final
@@ -127,7 +123,11 @@ class Program:
 
     def digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
-        parameters = _parameters(method)
+        parameters, has_defaults = _parameters(method)
+        if not (has_defaults or named) and SCALARS.issuperset(map(type, arguments)):  # the same digest, but sooner
+            return (
+                blake2b(msgspec.msgpack.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
+            )
         values = [*arguments, *(named.get(one.name, one.default) for one in parameters[len(arguments) :])]
         given = [
             (position, value)
@@ -137,6 +137,17 @@ class Program:
         return self.extensions.codec.digest(given, models.is_generated) if given else b""
 
     # Lines
+
+    def line_at(self, innermost: FrameType) -> str:
+        """Return the line of the user's code that has led to a frame."""
+        frame: FrameType | None = innermost
+        for _ in range(NEAR_FRAMES):  # each step asks, and is nearly always called by the workflow itself
+            if frame is None:
+                break
+            if frame.f_globals.get("__name__") in self._modules:
+                return f"{_file_name(frame.f_code.co_filename)}:{frame.f_lineno}"
+            frame = frame.f_back
+        return self.line_in(traceback.walk_stack(innermost))
 
     def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
         """Return the innermost line of the workflow's own modules, or else of any code that is not Quorate's."""
@@ -162,8 +173,9 @@ _file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
 
 
 @functools.lru_cache(maxsize=4096)
-def _parameters(method: Method) -> list[inspect.Parameter]:
-    return list(inspect.signature(method.function).parameters.values())[1:]
+def _parameters(method: Method) -> tuple[list[inspect.Parameter], bool]:
+    parameters = list(inspect.signature(method.function).parameters.values())[1:]
+    return parameters, any(parameter.default is not parameter.empty for parameter in parameters)
 
 
 def _patches(code: Any) -> Iterator[str]:

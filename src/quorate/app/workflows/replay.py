@@ -27,7 +27,7 @@ from quorate.app.model.methods import Method
 from quorate.app.model.slots import place_of
 from quorate.app.workflows.journal import STEPS_MAX, Entry, Error, Kind, Parent, Record, shorten
 from quorate.app.workflows.loop import RunLoop
-from quorate.app.workflows.program import POLICY, Policy, Program, stack_of
+from quorate.app.workflows.program import POLICY, Policy, Program
 from quorate.errors import CallFailed, Canceled, QuorateError, RequestTimeout, WaitTimeout
 
 __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "is_workflow", "runtime_for_runs"]
@@ -143,7 +143,7 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
 class Replay:
     """One execution of ``run``, from its beginning. It has a ``fault``, has an ``ending``, or waits.
 
-    ``steps`` and ``waits`` have no outcome yet. ``changed`` collects the steps that are new or have been abandoned.
+    ``steps`` and ``waits`` have no outcome yet. ``changed`` has the keys of new and of abandoned steps.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class Replay:
         self.loop: Final = RunLoop(runtime.loop, self.refuse)  # type: ignore[abstract]
         self.steps: Final[dict[str, Step]] = {}
         self.waits: Final[dict[str, Step]] = {}
-        self.changed: list[Step] = []
+        self.changed: list[str] = []
         self.has_new_waits = self.is_ending = self.is_canceled = self.is_unloaded = False
         self.position = 0
         self.patches: Final = dict.fromkeys(record.patches, True)
@@ -351,7 +351,7 @@ class Replay:
 
     def line(self) -> str:
         """Return the line of the user's code that is running."""
-        return self.program.line_in(stack_of(sys._getframe(2)))
+        return self.program.line_at(sys._getframe(2))
 
     def refuse(self, reason: str, line: str = "") -> None:
         """Make the run stuck. From now on no step begins."""
@@ -483,7 +483,7 @@ class Replay:
             self.waits[step.key], self.has_new_waits = step, True
         else:
             self.steps[step.key] = step
-            self.changed.append(step)
+            self.changed.append(step.key)
         try:
             return await step.future
         except asyncio.CancelledError:
@@ -495,7 +495,7 @@ class Replay:
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True
-            self.changed.append(step)
+            self.changed.append(step.key)
 
     def on_failure(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         """See :meth:`Workflow.on_failure`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable
 from typing import Any, Final, final
 
 import msgspec
@@ -11,6 +12,7 @@ from quorate.app.core._core import TooLarge
 from quorate.app.model.clock import Clock
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.runs import RUNNING
+from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import END, INPUT, VERSION, Entry, Error, Parent, Record
 from quorate.app.workflows.program import Program
@@ -24,6 +26,8 @@ TIMER: Final = b"quorate.timer"
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 OVERHEAD_BYTES: Final = 64 << 10
+
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 @final
@@ -67,6 +71,17 @@ class StoredRun:
             await self.state.set_reminder(TIMER, new.timer)
         self.record = new
 
+    def write(self, name: str, entry: Entry) -> Awaitable[None]:
+        """Write an entry of a journal that has its input. This is ``journal.put`` without the checks of a value."""
+        state = self.state
+        if not state.key.is_loaded:  # a commit of a sweep or of the outbox has failed
+            return self.journal.put(name, entry)
+        state.attempted_writes += state.transaction() is not None
+        changes = state.edit()
+        row = b"journal/%d/%b" % (state.key.latest.generation("journal"), name.encode())
+        changes.add(Row("item", row, _encode(entry)))
+        return state.save(changes)
+
     # Beginning and end
 
     async def start(self, input: bytes, digest: bytes, headers: dict[str, str] | None) -> Entry:
@@ -102,7 +117,7 @@ class StoredRun:
         """Store the outcome, and send it to a parent. If one is left, the timer is due at once."""
         now = self._clock.now()
         self._outcome = Entry("end", END, now, ended=now, value=value, error=error)
-        await self.journal.put(END, self._outcome)
+        await self.write(END, self._outcome)
         parents = self.record.parents
         if parents and len(value) + len(error.declared if error else b"") < self.value_max // 2:
             parents -= await self._notify(1)
