@@ -381,6 +381,16 @@ def test_step_may_not_have_a_name_that_workflows_use(name):
         q.App("names").workflow(Flow)
 
 
+def test_signal_may_not_have_a_name_that_workflows_use():
+    class Flow(q.Workflow[None, None]):
+        restart = q.Signal()
+
+        async def run(self) -> None: ...
+
+    with pytest.raises(ConfigError, match=r"Flow\.restart cannot be a signal"):
+        q.App("names").workflow(Flow)
+
+
 def test_invalid_declarations_are_refused():
     class Untyped(q.Workflow):
         async def run(self, input): ...

@@ -306,6 +306,9 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
+    for name in dir(Workflow):
+        if isinstance(getattr(cls, name, None), Signal):
+            raise ConfigError(f"{cls.__name__}.{name} cannot be a signal, because workflows use that name: rename it")
     for base in cls.__mro__:
         for generic in vars(base).get("__orig_bases__", ()):
             types = get_args(generic)

@@ -46,6 +46,8 @@ LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that a stream of signals does not replay it for each."""
 RETRY_SECONDS: Final = 1.0
 WAITS_SHOWN: Final = 5
+OTHER_ENTRIES: Final = 6
+"""What a commit may hold besides the entries of attempts: a wait, its signal, two reminders and two index rows."""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 _log = logging.getLogger("quorate.app")
@@ -446,12 +448,12 @@ class Driver:
     async def _make_progress(self, fields: dict[str, Any]) -> None:
         """Store the outcomes that are ready, or that the run waits."""
         replay, stored, record = self.replay, self._stored, self._stored.record
-        outcomes, size = [], 0
+        outcomes, size, entries_max = [], 0, stored.state.key.slot.storage.store.entries_max
         if (event := await self._next_event(fields)) is not None:  # first, because another outcome may end its wait
             outcomes.append(self._number(*event))
             await stored.write(*event)
             size, self._is_poked = len(event[1].value), True  # there may be another one
-        for _ in range(min(len(self._finished), stored.state.key.slot.storage.store.entries_max - 6)):
+        for _ in range(min(len(self._finished), max(entries_max - OTHER_ENTRIES, 1))):
             entry = self._finished[0].entry
             if size and size + _size_of(entry) > stored.value_max:
                 break

@@ -41,7 +41,8 @@ class StoredRun:
         self.state: Final = state
         self.journal: Final = state.map("journal", Entry)
         self.exists = False
-        self.value_max: Final = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX) - OVERHEAD_BYTES
+        largest = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX)
+        self.value_max: Final = max(largest - OVERHEAD_BYTES, largest // 2)
         """The size of the largest input, result or signal."""
         self._program = program
         self._clock = clock
