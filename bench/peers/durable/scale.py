@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import random
 import statistics
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -111,7 +112,9 @@ async def print_waiting_runs(many: int) -> None:
         await stack.enter_async_context(app.connect(url))
         originals, columns = await start_originals(url, store), []
         for numbers in range(FEW), range(FEW, many):
+            started = time.monotonic()
             await copy_runs(database, originals, numbers)
+            print(f"stored {numbers.stop:,} runs in {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
             columns.append(await measure_waiting(url, store, originals, numbers))
     print(f"| waiting runs on PostgreSQL | {FEW:,} | {many:,} | ratio |\n|---|---:|---:|---:|")
     names = "a worker's memory, MB", "worker killed → every slot answers, ms", "signal → result of the run, ms"

@@ -92,7 +92,7 @@ class Vitals:
 
     def __init__(
         self, host: Host, store: StateStore, watcher: TableWatcher,
-        count_stuck_runs: Callable[[], Awaitable[Mapping[str, Pile | str]]] | None = None,
+        count_stuck_runs: Callable[[], Awaitable[Mapping[str, Pile | str]]],
     ) -> None:  # fmt: skip
         self.host: Final = host
         self._count_stuck_runs = count_stuck_runs
@@ -205,7 +205,7 @@ class Vitals:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
-            stuck = {} if self._count_stuck_runs is None else await self._count_stuck_runs()
+            stuck = await self._count_stuck_runs()
             for component, piles in backlog.items():
                 piles.stuck = stuck.get(component)
             self._backlog, self._backlog_error = backlog, ""
