@@ -19,8 +19,9 @@ from peers.durable.quorate import SLOTS, Timed, Waiting, app, balanced, worker
 from quorate.testing import PostgresServer, ProcessCluster
 
 FEW = 10_000
-SIGNALS = 300
-KILLS = 5
+ROUNDS = 3
+SIGNALS = 150
+KILLS = 3
 LATE_STEP = 9000
 LONG_RUNS = 3
 
@@ -33,7 +34,6 @@ INSERT INTO quorate_entries SELECT app, component, c.key, kind, slot, name, valu
     ON t.key = c.original ORDER BY c.key;
 INSERT INTO quorate_indexed SELECT app, component, substr(place, 1, name_bytes) || c.key, name_bytes
     FROM copies c JOIN quorate_indexed t ON substr(place, name_bytes + 1) = c.original ORDER BY 3;
-TRUNCATE copies;
 """
 """Starting a million runs would take a quarter of an hour. So each is a copy of the rows of a real one in its slot."""
 
@@ -63,11 +63,11 @@ async def start_originals(url: str, store: str) -> dict[int, str]:
     return originals
 
 
-async def copy_runs(database: PostgresServer, originals: dict[int, str], numbers: range) -> None:
+async def copy_runs(database: PostgresServer, schema: str, originals: dict[int, str], count: int) -> None:
     def pairs() -> Iterator[tuple[bytes, bytes]]:
-        return ((id.encode(), originals[slot_of(id)].encode()) for id in map(id_of, numbers))
+        return ((id.encode(), originals[slot_of(id)].encode()) for id in map(id_of, range(count)))
 
-    connection = await asyncpg.connect(database.url, server_settings={"search_path": "runs", "work_mem": "256MB"})
+    connection = await asyncpg.connect(database.url, server_settings={"search_path": schema, "work_mem": "256MB"})
     try:
         await connection.execute("CREATE TEMPORARY TABLE copies (key bytea, original bytea)")
         await connection.copy_records_to_table("copies", records=pairs())
@@ -79,7 +79,7 @@ async def copy_runs(database: PostgresServer, originals: dict[int, str], numbers
         await connection.close()
 
 
-async def measure_waiting(url: str, store: str, originals: dict[int, str], numbers: range) -> tuple[float, ...]:
+async def measure_waiting(url: str, store: str, originals: dict[int, str], numbers: list[int]) -> tuple[float, ...]:
     """Return a worker's megabytes, and the milliseconds of a takeover and of a signal."""
 
     async def reach_every_slot() -> None:
@@ -96,7 +96,7 @@ async def measure_waiting(url: str, store: str, originals: dict[int, str], numbe
                 victim.kill()
                 await reach_every_slot()
                 takeovers.append(time.perf_counter() - started)
-        for number in random.sample(numbers, min(SIGNALS, len(numbers))):
+        for number in numbers:
             run, started = Waiting.at(id_of(number), timeout=PATIENCE), time.perf_counter()
             await run.signal(Waiting.wake, number)
             assert await run.result(timeout=PATIENCE) == number
@@ -105,17 +105,24 @@ async def measure_waiting(url: str, store: str, originals: dict[int, str], numbe
 
 
 async def print_waiting_runs(many: int) -> None:
-    async with contextlib.AsyncExitStack() as stack:
-        url = stack.enter_context(ProcessCluster(3)).url
+    """Print the medians of rounds in which two apps take turns. Each has its own cluster, and its own tables."""
+    with contextlib.ExitStack() as stack:
         database = stack.enter_context(PostgresServer({"shared_buffers": "512MB", "max_wal_size": "8GB"}))
-        store = database.store_url("runs")
-        await stack.enter_async_context(app.connect(url))
-        originals, columns = await start_originals(url, store), []
-        for numbers in range(FEW), range(FEW, many):
+        setups = []
+        for schema, count in ("few", FEW), ("many", many):
+            url, store = stack.enter_context(ProcessCluster(3)).url, database.store_url(schema)
+            async with app.connect(url):
+                originals = await start_originals(url, store)
             started = time.monotonic()
-            await copy_runs(database, originals, numbers)
-            print(f"stored {numbers.stop:,} runs in {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
-            columns.append(await measure_waiting(url, store, originals, numbers))
+            await copy_runs(database, schema, originals, count)
+            print(f"stored {count:,} runs in {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
+            setups.append((url, store, random.sample(range(count), ROUNDS * SIGNALS)))
+        rounds: list[list[tuple[float, ...]]] = [[], []]
+        for round in range(ROUNDS):
+            for figures, (url, store, numbers) in zip(rounds, setups, strict=True):
+                async with app.connect(url):
+                    figures.append(await measure_waiting(url, store, originals, numbers[round::ROUNDS]))
+    columns = [map(statistics.median, zip(*figures, strict=True)) for figures in rounds]
     print(f"| waiting runs on PostgreSQL | {FEW:,} | {many:,} | ratio |\n|---|---:|---:|---:|")
     names = "a worker's memory, MB", "worker killed → every slot answers, ms", "signal → result of the run, ms"
     for name, few, more in zip(names, *columns, strict=True):
