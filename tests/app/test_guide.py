@@ -10,7 +10,11 @@ TREE = Path(__file__).parents[2]
 def test_excerpts_match_the_example():
     guide = list(blocks((TREE / "docs/guide/components.md").read_text(encoding="utf-8")))
     for name in "auction.py", "web.py", "test_auction.py", "chat.py":
-        source = " ".join(next((TREE / "examples").rglob(name)).read_text(encoding="utf-8").split())
+        source = " ".join(
+            next(TREE.glob(f"examples/{name}" if name == "chat.py" else f"examples/auction/{name}"))
+            .read_text(encoding="utf-8")
+            .split()
+        )
         excerpts = [" ".join(block.text.split()) for block in guide if block.mark == f"not run: a part of {name}"]
         assert excerpts
         assert [excerpt for excerpt in excerpts if excerpt not in source] == []

@@ -52,8 +52,8 @@ cdef class BaseConnection:
         if self.is_congested:
             self._refuse_request(message)
         cdef bytes data = ENCODE_MESSAGE(message)
-        if len(data) > PART_SIZE:
-            self._send_long(b"\x91" + data, not message.id)  # a list with one item
+        if len(data) > PART_SIZE or (self._long_bytes and message.id in self._followers):
+            self._send_long(b"\x91" + data, message.id)  # a list with one item
         else:
             if self._paused:
                 self._check_room()

@@ -74,9 +74,11 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         self._is_waiting = False
         """Whether the budget has no room for further parts."""
         self._parts: dict[int, bytearray] = {}
-        self._long: deque[tuple[int, memoryview]] = deque()
-        """Long messages that have not begun, with their numbers."""
-        self._batch: deque[tuple[int, memoryview]] = deque()
+        self._long: deque[tuple[int, memoryview, int]] = deque()
+        """Long messages that have not begun, each between its number and its id."""
+        self._followers: dict[int, deque[tuple[int, memoryview, int]]] = {}
+        """For the id of each long message, the later messages with that id, such as the rest of a stream."""
+        self._batch: deque[tuple[int, memoryview, int]] = deque()
         """The rest of each long message that has begun."""
         self._batch_bytes = 0
         """Size of all long messages that have begun since the batch was last empty."""
@@ -98,6 +100,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
             self._transport.close()  # Python 3.10 warns about a TLS transport that only the peer has closed
         self._long.clear()
         self._batch.clear()
+        self._followers.clear()
         self._parts.clear()
         self._rest = b""
         self._budget.unsent_bytes -= self._unsent_bytes
@@ -172,7 +175,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
             if was_congested and not self.is_congested:
                 self._loop.call_soon(self.on_room)
 
-    def _send_long(self, body: bytes, in_order: bool) -> None:
+    def _send_long(self, body: bytes, id: int) -> None:
         if len(body) > MESSAGE_BYTES_MAX:
             raise LimitExceeded(
                 f"a message of {len(body)} bytes is too long: at most {MESSAGE_BYTES_MAX} bytes fit; pass less, or use "
@@ -181,12 +184,15 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         self._long_number = (self._long_number + 1) & 0xFFFFFFFF
         self._long_bytes += len(body)
         rest = memoryview(body)
-        if in_order:  # the caller of a cast cannot wait for it, so nothing may overtake it
+        if not id:  # the caller of a cast cannot wait for it, so nothing may overtake it
             self._write()
             while rest:
                 rest = self._write_part(self._long_number, rest)
+        elif id in self._followers:
+            self._followers[id].append((self._long_number, rest, id))
         else:
-            self._long.append((self._long_number, rest))
+            self._followers[id] = deque()
+            self._long.append((self._long_number, rest, id))
         self._check_room()
 
     def _write_parts(self) -> None:
@@ -200,9 +206,13 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         for _ in range(len(batch)):
             if self._paused or not self.open:
                 break
-            number, rest = batch.popleft()
+            number, rest, id = batch.popleft()
             if rest := self._write_part(number, rest):
-                batch.append((number, rest))
+                batch.append((number, rest, id))
+            elif self._followers[id]:
+                waiting.append(self._followers[id].popleft())
+            else:
+                del self._followers[id]
         if not waiting and not batch:
             if self._last is not None:
                 last, self._last = self._last, None

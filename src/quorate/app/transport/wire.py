@@ -3,9 +3,9 @@
 A frame is a header of four bytes, little-endian, and a body. The first frame in each direction is a greeting. After
 that, the header is the length of the body, and the body is a list of messages in MessagePack that were sent during one
 pass of the event loop. So many messages share one write, one read and one call of the decoder. A message of more than
-``PART_BYTES`` is sent in parts, so that it does not delay the others. The header of a part has its highest bit set, and
-its body begins with the number of the message. All sizes are checked before anything is stored, and a peer that has not
-greeted may send nothing else. budget.py bounds the memory of all connections together.
+``PART_BYTES`` is sent in parts, so that it delays only later messages with its id. The header of a part has its highest
+bit set, and its body begins with the number of the message. All sizes are checked before anything is stored, and a peer
+that has not greeted may send nothing else. budget.py bounds the memory of all connections together.
 """
 
 from __future__ import annotations
