@@ -726,3 +726,52 @@ async def test_run_does_not_start_beside_a_worker_of_an_earlier_release(world):
     with pytest.raises(Unsupported, match=r"a workflow needs Quorate 0\.3 in all workers"):
         await world.start(wait_for_payment)
     del table.workers["old"]
+
+
+@in_world
+async def test_sets_inside_asyncio_do_not_change_the_order_of_a_replay(world):
+    async def undone(self, name):
+        try:
+            await self.go.wait()
+        finally:
+            await self.do(name)
+
+    async def script(self, input):
+        ballast.append([object() for _ in range(len(ballast) * 7)])  # moves the addresses, by which sets are ordered
+        names = [await step for step in asyncio.as_completed([self.do(f"s{number}") for number in range(20)])]
+        tasks = {asyncio.create_task(undone(self, f"u{number}")) for number in range(20)}
+        await self.do("a")
+        for task in tasks:  # as a TaskGroup does
+            task.cancel()
+        await asyncio.wait(tasks)
+        for _ in range(3):
+            await self.sleep(60)
+        return len(names)
+
+    ballast = []
+    run = await world.run(script)
+    await world.rig.clock.advance(180)
+    assert (await run.result(timeout=0), len(ballast)) == (20, 4)
+
+
+@in_world
+async def test_generator_that_is_left_is_closed_inside_the_run(world):
+    async def pages(self, name):
+        try:
+            yield await self.do("page")
+        finally:
+            await world.Stock.at(name).add(1)
+
+    async def script(self, input):
+        async for _ in pages(self, "left"):
+            break
+        async for _ in pages(self, "unloaded"):
+            await self.go.wait()
+
+    run = await world.run(script)
+    gc.collect()
+    await world.rig.settle()
+    assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 0)
+    await run.signal(world.Flow.go, None)
+    await run.result(timeout=PATIENCE)
+    assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 1)

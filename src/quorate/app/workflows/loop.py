@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 import logging
+import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
 from collections.abc import Callable
@@ -27,19 +29,33 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
+class _Task(asyncio.Task[Any]):
+    """A task with the same hash in each replay. ``TaskGroup`` and ``wait`` keep their tasks in sets."""
+
+    def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+@final
 class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
     """Runs callbacks only inside :meth:`drain`. ``refuse`` is told why the code cannot be replayed.
 
     A refused await never ends. An exception could be caught in a loop, which would block the worker.
     """
 
-    def __init__(self, outer: asyncio.AbstractEventLoop, refuse: Callable[[str], object]) -> None:
+    def __init__(self, outer: asyncio.AbstractEventLoop, refuse: Callable[[str], object], seed: int) -> None:
         self.tasks: Final[dict[asyncio.Task[Any], None]] = {}
         """Those that have not ended, in the order of their creation."""
         self.now = 0.0
         self.is_draining = self.is_quiet = False
         self.refuse = refuse
         self._outer = outer
+        self._numbers = itertools.count(seed)
+        """They differ between runs, because asyncio keeps the tasks of all loops in one set."""
         self._ready: deque[asyncio.Handle] = deque()
 
     def drain(self) -> None:
@@ -48,6 +64,8 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         if task is not None:  # since Python 3.14, a thread has one current task for all loops
             _leave_task(outer, task)
         asyncio._set_running_loop(self)
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(None, self._close_generator)
         self.is_draining = True
         try:
             for _ in range(CALLBACKS_MAX):
@@ -62,9 +80,15 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
             self.refuse("run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead")
         finally:
             self.is_draining = False
+            sys.set_asyncgen_hooks(*hooks)
             asyncio._set_running_loop(outer)
             if task is not None:
                 _enter_task(outer, task)
+
+    def _close_generator(self, generator: Any) -> None:
+        """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
+        if self.is_draining and not self.is_quiet:
+            self.create_task(generator.aclose())
 
     def call_soon(self, callback: Any, *arguments: Any, context: contextvars.Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         """Add a callback to the next :meth:`drain`."""
@@ -97,7 +121,11 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
 
     def create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         """Start a task in this loop."""
-        task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=self, **options)
+        task: asyncio.Task[Any]
+        if self.tasks:
+            task = _Task(next(self._numbers), coroutine, loop=self, **options)
+        else:  # that of run() is in no set with others, and asyncio is faster with its own class
+            task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
         task.add_done_callback(self.tasks.pop)
         return task

@@ -63,14 +63,13 @@ class _ResultTimeout(WaitTimeout, RequestTimeout):
 
 @final
 class Step:
-    """Something that the code awaits. ``key`` identifies it in the journal, once it has begun."""
+    """Something that the code awaits. ``key`` identifies it in the journal."""
 
     __slots__ = (
         "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
         "method", "name", "policy", "reference", "since", "source", "target", "until",
     )  # fmt: skip
 
-    key: str
     since: float
     future: asyncio.Future[Any]
     method: Method
@@ -84,8 +83,8 @@ class Step:
         self.decode = decode
         self.arguments = self.digest = b""
         self.headers = current_headers.get()
-        self.source = ""
-        """The signal, or the step that has asked a child for its outcome."""
+        self.key = self.source = ""
+        """``source`` is the signal, or the step that has asked a child for its outcome."""
         self.until: float | None = None
         self.is_abandoned = self.is_compensation = False
 
@@ -151,7 +150,7 @@ class Replay:
     ) -> None:
         self.program: Final = program
         self.id: Final = id
-        self.loop: Final = RunLoop(runtime.loop, self.refuse)  # type: ignore[abstract]
+        self.loop: Final = RunLoop(runtime.loop, self.refuse, int(record.incarnation[:12], 16))  # type: ignore[abstract]
         self.steps: Final[dict[str, Step]] = {}
         self.waits: Final[dict[str, Step]] = {}
         self.changed: list[str] = []
@@ -324,7 +323,7 @@ class Replay:
         if self._restart is not None:
             ending = Ending(self._restart, is_restart=True)
         while ending.error is not None and self._compensations:
-            await self._await(self._compensations.pop())
+            await self._await(self._number(self._compensations.pop()))
         self.ending = ending
 
     def _report_bug(self, error: BaseException) -> None:
@@ -408,13 +407,19 @@ class Replay:
         step.reference, step.target = reference, f"{method.path}@{_address(reference)}"
         return step
 
+    def _number(self, step: Step) -> Step:
+        """Give a step its key when it is created: ``as_completed`` starts coroutines in the order of a set."""
+        number = self._counts[step.target] = self._counts.get(step.target, 0) + 1
+        step.key = f"{step.target}#{number}"
+        return step
+
     def step(self, policy: Policy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         """Return the coroutine for a call of a ``@step``."""
-        return self._await(self._prepare_step(policy, arguments, named))
+        return self._await(self._number(self._prepare_step(policy, arguments, named)))
 
     def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Coroutine[Any, Any, Any]:
         """Return the coroutine for a call of a component or of another run."""
-        step = self._prepare_call(reference, method, arguments, named)
+        step = self._number(self._prepare_call(reference, method, arguments, named))
         if method.name == "start" and is_workflow(reference):
             return self._follow(step)
         return self._await(step)
@@ -435,15 +440,16 @@ class Replay:
 
         async def result() -> Any:
             if child not in self._children:
-                await self._follow(follow)
+                await self._follow(self._number(follow))
             wait.source = self._children[child]
             return await self._wait(wait, seconds)
 
+        self._number(wait)
         return result()
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that waits for a time."""
-        return self._wait(Step("sleep", "sleep", self.line(), lambda _: None), seconds)
+        return self._wait(self._number(Step("sleep", "sleep", self.line(), lambda _: None)), seconds)
 
     def signal(self, name: str, type: Any, seconds: float | None) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that waits for a signal."""
@@ -452,7 +458,7 @@ class Replay:
             self.refuse(f"{name!r} is not a signal of {program.name}: declare it in the class")
         step = Step("signal", f"signal {name}", self.line(), lambda data: program.decode(data, type, "the signal"))
         step.source = name
-        return self._wait(step, seconds)
+        return self._wait(self._number(step), seconds)
 
     async def _wait(self, step: Step, seconds: float | None) -> Any:
         step.until = None if seconds is None else self.loop.now + seconds
@@ -473,8 +479,7 @@ class Replay:
             if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not _is_handling_error():
                 self._warn_of_swallowing(step.line)
             return await step.future
-        number = self._counts[step.target] = self._counts.get(step.target, 0) + 1
-        step.key, step.since = f"{step.target}#{number}", self.loop.now
+        step.since = self.loop.now
         if asks_child:
             parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key)
             step.method = step.reference.definition.methods["follow"]
