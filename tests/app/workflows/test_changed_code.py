@@ -1,6 +1,7 @@
 """New code meets the runs of old code: stuck runs, patches, and the replay of a stored journal."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -42,7 +43,7 @@ async def test_run_that_does_not_match_is_stuck_until_its_slot_has_a_new_owner(w
     run = await world.run(old)
     world.scripts["run"] = new
     await run.signal(world.Flow.go, None)
-    await world.assert_stuck(run, "step 1 was do at test_changed_code.py:17, but run() awaits Stock 'x'.add instead")
+    await world.assert_stuck(run, "step 1 was do at test_changed_code.py:18, but run() awaits Stock 'x'.add instead")
     assert [status.id async for status in world.app.runs(world.Flow, status="stuck")] == ["run"]
     world.scripts["run"] = old
     await world.rig.crash(run)
@@ -64,6 +65,7 @@ async def test_bug_leaves_the_run_stuck_without_compensation(world):
     divisor = 0
     run = await world.start(script)
     await world.assert_stuck(run, "run() raised ZeroDivisionError")
+    assert json.loads(await world.rig.journal(run))["record"]["stuck_at"] == world.rig.clock.now()
     divisor = 1
     await world.control.resume("Flow", "run")
     assert (await run.result(timeout=PATIENCE), world.log) == (1, ["a"])
@@ -144,7 +146,7 @@ async def test_stored_journal_is_replayed_against_new_code_without_an_app():
         world.scripts["run"] = code
         await replay(world.Flow, journal)
     world.scripts["run"] = reordered
-    with pytest.raises(AssertionError, match=r"Flow 'run' would be stuck at test_changed_code\.py:23: the code does"):
+    with pytest.raises(AssertionError, match=r"Flow 'run' would be stuck at test_changed_code\.py:24: the code does"):
         await replay(world.Flow, journal)
     with pytest.raises(InvalidArgument, match="invalid journal"):
         await replay(world.Flow, "{}")

@@ -301,7 +301,7 @@ async def test_compensation_that_raises_a_declared_error_is_stuck_until_it_is_re
 
 
 @in_world
-async def test_call_follows_the_retry_of_its_receiver(world):
+async def test_call_follows_the_retry_of_its_receiver(world, caplog):
     async def script(self, input):
         with pytest.raises(Declined):
             await world.Stock.at("x").add(1, "decline")
@@ -311,6 +311,7 @@ async def test_call_follows_the_retry_of_its_receiver(world):
     run = await world.run(script)
     await world.rig.clock.advance(14)
     assert world.log == ["decline", "a", "a"]
+    assert "Declined" not in caplog.text
     await world.rig.clock.advance(1)
     with pytest.raises(q.StepFailed, match=r"Stock 'x'\.add failed after 3 attempts"):
         await run.result()

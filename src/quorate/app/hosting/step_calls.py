@@ -84,7 +84,7 @@ class StepCall(Incoming):
         if self.extra.skip:
             return None
         if not self.extra.inherited:
-            return await super()._run_method(component, state)
+            return await self._run_code(component, state)
         async with contextlib.AsyncExitStack() as stack:
             subject = Entry("result", fingerprint(self.id.caller).encode(), None, 0.0)
             try:
@@ -93,7 +93,17 @@ class StepCall(Incoming):
                 raise Refused(error) from None
             if verdict is not None:
                 raise Refused(worker_lost(f"{state.key.shown}: {self.name}()"))
+            return await self._run_code(component, state)
+
+    async def _run_code(self, component: Component[Any], state: StateView) -> Any:
+        try:
             return await super()._run_method(component, state)
+        except Exception as error:
+            exceptions = self.runtime.extensions.exceptions
+            if not exceptions.encode(error):
+                raise
+            # A declared error is an answer that the run handles, so it is not logged as that of a message is.
+            raise Refused(exceptions.capture(error, f"{state.key.shown}: {self.name}()", has_caller=True)) from None
 
     def _encode(self, result: Any) -> bytes:
         return bytes(_encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)

@@ -442,6 +442,7 @@ class Driver:
         await stored.save(
             status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=self._position,
             epoch=self._site.epoch, timer=None, waits=(),
+            stuck_at=stored.record.stuck_at if stored.record.status == "stuck" else self._engine.clock.now(),
         )  # fmt: skip
         self.conclude()
 

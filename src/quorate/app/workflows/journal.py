@@ -152,6 +152,8 @@ class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """For operators: the first things that a waiting run waits for."""
     reason: str = ""
     line: str = ""
+    stuck_at: float | None = None
+    """Since when it is stuck. Only the status says whether it still is."""
 
 
 class Journal(msgspec.Struct, frozen=True):
