@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 import statistics
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +22,6 @@ FEW = 10_000
 SIGNALS = 300
 KILLS = 5
 LATE_STEP = 9000
-WINDOW = 10
 LONG_RUNS = 3
 
 COPY = """
@@ -111,7 +112,9 @@ async def print_waiting_runs(many: int) -> None:
         await stack.enter_async_context(app.connect(url))
         originals, columns = await start_originals(url, store), []
         for numbers in range(FEW), range(FEW, many):
+            started = time.monotonic()
             await copy_runs(database, originals, numbers)
+            print(f"stored {numbers.stop:,} runs in {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
             columns.append(await measure_waiting(url, store, originals, numbers))
     print(f"| waiting runs on PostgreSQL | {FEW:,} | {many:,} | ratio |\n|---|---:|---:|---:|")
     names = "a worker's memory, MB", "worker killed → every slot answers, ms", "signal → result of the run, ms"
@@ -121,17 +124,15 @@ async def print_waiting_runs(many: int) -> None:
 
 
 async def print_long_run() -> None:
-    """Print the medians of the steps around the two places. Short runs between the long ones add early steps."""
+    """Print the medians of the twenty steps around each place. Short and long runs take turns."""
     durations: dict[int, list[float]] = {10: [], LATE_STEP: []}
     with ProcessCluster(3) as cluster, worker(cluster.url):
         async with app.connect(cluster.url):
-            for number, steps in enumerate([LATE_STEP + WINDOW, 2 * WINDOW, 2 * WINDOW] * LONG_RUNS):
+            for number, place in enumerate([LATE_STEP, 10] * LONG_RUNS):
                 run = Timed.at(str(number), timeout=PATIENCE)
-                await run.start(steps)
+                await run.start(place + 10)
                 times = await run.result(timeout=PATIENCE)
-                for place, samples in durations.items():
-                    steps_there = range(place - WINDOW + 1, min(place + WINDOW, steps))
-                    samples += [times[step] - times[step - 1] for step in steps_there]
+                durations[place] += [later - earlier for earlier, later in itertools.pairwise(times)]
     early, late = (1e3 * statistics.median(samples) for samples in durations.values())
     print(f"| one long run | step 10 | step {LATE_STEP:,} | ratio |\n|---|---:|---:|---:|")
     print(f"| time of a step, ms | {early:.2f} | {late:.2f} | {late / early:.2f} |\n", flush=True)
