@@ -29,6 +29,7 @@ FIGURES = {
     "ring-peers": ["bench/peers/ring.py"],
     "components": ["bench/app.py", "bench/app.py --distance 0.06"],
     "stored-state": ["bench/peers/components.py --rounds 9"],
+    "workflows": ["bench/workflows.py"],
     "postgres": ["bench/app_stores.py --rounds 9 --keys 5000000"],
     "overload": ["bench/overload.py --plot bench/results/overload.svg"],
     "delivery": ["bench/delivery.py"],
@@ -60,12 +61,14 @@ BACKGROUND = "background_release"
 TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
 
 
-def measure(name: str, restate: str | None) -> None:
+def measure(name: str, options: argparse.Namespace) -> None:
     """Run the commands of one result. A command that fails leaves the previous result in place."""
     sections = []
     for arguments in FIGURES[name]:
         print(f"python {arguments}", file=sys.stderr, flush=True)
-        extra = ["--restate", restate] if restate and name == "stored-state" else []
+        extra = ["--restate", options.restate] if options.restate and name in ("stored-state", "workflows") else []
+        if name == "workflows":
+            extra += (["--temporal", options.temporal] if options.temporal else []) + ["--dbos"] * options.dbos
         command = [sys.executable, *shlex.split(arguments), *extra]
         output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
         body = f"```text\n{output}\n```" if arguments.startswith("-m pytest") else output
@@ -119,11 +122,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
+    parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
+    parser.add_argument("--dbos", action="store_true", help="also measure DBOS")
     options = parser.parse_args()
     failed = []
     for name in FIGURES if options.only is None else options.only:
         try:
-            measure(name, options.restate)
+            measure(name, options)
         except subprocess.CalledProcessError:  # noqa: PERF203
             failed.append(name)
     for page, update in PAGES.items():
