@@ -401,3 +401,32 @@ async def test_database_that_went_back_just_after_a_build_gets_a_new_one():
         assert await eventually(order.by_customer.count) == 5
         with pytest.raises(InvalidArgument, match="built again"):
             await listed(order.by_customer.find(cursor=matches.cursor))
+
+
+@asynchronous
+async def test_build_writes_rows_that_a_copy_has_lost():
+    app, order = program(by_customer=by_customer)
+    async with filled(5, by_customer=by_customer) as workers:
+        for row in await rows(workers) + await rows(workers, "seals/"):  # as after a migration by Quorate 0.2
+            await workers.target.delete(row.key)
+        await workers.start(app)
+        assert await eventually(order.by_customer.count) == 5
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@asynchronous
+async def test_key_that_moves_within_the_page_while_it_is_read_is_found(monkeypatch, reverse):
+    app, order = program(by_customer=by_customer)
+    values = ClusterStore._values
+
+    async def change_and_read(store, names):
+        monkeypatch.setattr(ClusterStore, "_values", values)
+        await order.at("k0", timeout=60).put(Record("anna", 7))
+        await order.at("k1", timeout=60).put(Record("ben", 1))
+        return await values(store, names)
+
+    async with filled(3, by_customer=by_customer) as workers:
+        await workers.start(app)
+        await eventually(order.by_customer.count)
+        monkeypatch.setattr(ClusterStore, "_values", change_and_read)
+        assert await keys_of(order.by_customer.find("anna", reverse=reverse)) == ["k2", "k0"][:: -1 if reverse else 1]

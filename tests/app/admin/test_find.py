@@ -8,15 +8,20 @@ import sys
 from datetime import datetime, timezone
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import quorate
 from app import orders
 from app.admin.conftest import on_every_store
 from app.orders import Record, by_customer, eventually, keys_of, program, refusal
+from app.rig import new_node
 from app.test_transfer import rows_of
 from cli.running import PATIENCE, until
+from quorate.app.admin.archive import Checksum
 from quorate.app.hosting import asking
+from quorate.app.placement.table import IMPORTED, MARKERS
+from quorate.app.state.store import Row
 from quorate.app.sync import SyncRunning
 
 OLD_PYTHON = os.environ.get("QUORATE_FB1F381_PYTHON")
@@ -218,3 +223,32 @@ def test_app_is_listed_although_its_first_row_is_not_text(url, shell):
     with serve(url, "cluster"), quorate.connect(url) as client:
         client.put(b".quorate/app/orders/entries/Order/item/k/\xff", b"")
         assert "orders" in shell.run("status", code=None).stdout
+
+
+def test_export_by_the_old_command_can_be_imported(url, shell, tmp_path):
+    """That command copies the marker of format 3 into the kinds, and knows no index rows."""
+    with serve(url, "cluster", 4, by_customer=by_customer):
+        wait_for_builds(shell, "complete")
+    shell.run("export orders", str(tmp_path / "new"))
+    header, *lines, _ = map(json.loads, (tmp_path / "new").read_bytes().splitlines())
+    kinds = {name: one | {"kind": one["kind"] + MARKERS[3]} for name, one in header["components"].items()}
+    lines, checksum = [line for line in lines if line[2] != "index"], Checksum()
+    checksum.add(msgspec.convert(lines, list[Row]))
+    old = [{"format": "quorate-state", "version": 1, "app": "orders", "components": kinds}, *lines]
+    (tmp_path / "old").write_text("".join(json.dumps(line) + "\n" for line in [*old, {"checksum": str(checksum)}]))
+    shell.run("remove orders --yes")
+    shell.run("import orders", str(tmp_path / "old"))
+    with serve(url, "cluster", by_customer=by_customer) as (running, order):
+        assert running.call(eventually(lambda: keys_of(order.by_customer.find("7")))) == ["k1", "k3"]
+
+
+def test_move_to_another_cluster_does_not_hasten_expiry(url, shell, tmp_path):
+    with serve(url, "cluster", 1):
+        pass
+    shell.run("export orders", str(tmp_path / "file"))
+    shell.run("remove orders --yes")
+    shell.run("import orders", str(tmp_path / "file"))
+    row = ".quorate/app/orders/" + IMPORTED
+    with new_node() as other, quorate.connect(url) as source, quorate.connect(other) as target:
+        shell.run(f"migrate orders --to-url {other}")
+        assert float(target.get(row).value) >= float(source.get(row).value)

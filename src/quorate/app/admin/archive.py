@@ -19,7 +19,7 @@ import xxhash
 from quorate.app.admin.removal import REMOVING
 from quorate.app.core._core import slot_of
 from quorate.app.model.slots import Declaration
-from quorate.app.placement.table import FORMAT, NEWEST_FORMAT
+from quorate.app.placement.table import FORMAT, MARKERS, NEWEST_FORMAT
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
@@ -113,8 +113,13 @@ class Archive:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
             header = msgspec.json.decode(line, type=_Header)
             msgspec.json.decode(line, type=_StrictHeader)
-        self.components: Final = header.components
-        self.format: Final = FORMAT if version == 1 else NEWEST_FORMAT
+        marker = MARKERS[NEWEST_FORMAT]  # the command of Quorate 0.2 takes it for a part of the kind
+        is_marked = any(marker in declaration.kind for declaration in header.components.values())
+        self.components: Final = {
+            name: Declaration(declaration.kind.replace(marker, ""), declaration.slots)
+            for name, declaration in header.components.items()
+        }
+        self.format: Final = FORMAT if version == 1 and not is_marked else NEWEST_FORMAT
         self.releases_receipts: Final = header.releases_receipts
         self._is_header_verified = header.checksum is not None
         if header.checksum is None:

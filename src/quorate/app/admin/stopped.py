@@ -45,6 +45,8 @@ class StoppedApp:
         """The marker that its declarations get. A copy raises it to that of the source before :meth:`begin`."""
         self.releases_receipts = False
         """A copy sets this too, if the source does."""
+        self.postpones_expiry = False
+        """Set if the state comes from outside this cluster, which counts as a write of every key."""
         self._client = client.namespace(f".quorate/app/{name}/")
         self._revision = 0
 
@@ -109,7 +111,7 @@ class StoppedApp:
         await commit_with_reserve(
             self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32)))
         )
-        if self.record.unfinished == "import":  # it counts as a write of every key, which postpones expiry
+        if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
         if self.releases_receipts:
             await self._write(op.put(RECEIPTS, RELEASED))

@@ -143,6 +143,7 @@ class Transfer:
             raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
         self._check_unbound(app, registration.identity)
         cluster = secrets.token_hex(16)
+        app.postpones_expiry = True  # the former cluster may have known of an import
         await app.begin("adopt", registration.components, identity="")
         await app.redeclare(registration.components)
         await catalog.assign(registration, cluster, is_complete=True)
@@ -155,6 +156,7 @@ class Transfer:
     ) -> int:
         app, catalog = target.app, target.catalog
         if origin is not app:
+            app.postpones_expiry = True
             self._check_unbound(app, await target.identity())
         expected = await self._measure(source)
         if not self.may_replace and await self._is_occupied(target):

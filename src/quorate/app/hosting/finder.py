@@ -79,15 +79,21 @@ class Finder:
             await self._check_bounds(query)
         rows, skip = _range(query, query.start, query.end), len(index_prefix(query.index, query.version))
         matches, build = await self._sealed(query, lambda store: store.search(rows, limit, query.reverse))
-        hits, size = [], 0
+        prefix, hits, size, last = rows.start[:skip], dict[bytes, Hit](), 0, None
         for number, match in enumerate(matches, 1):
             head = _decode(query.component, match.key, match.head)
-            if head.value and match.name in head.indexed:  # otherwise the key has changed since the row was read
-                hits.append(Hit(match.name[skip:], match.key, head.schema, head.value[0]))
+            # The key may have changed since its row was read. Then its present row counts.
+            name = next((name for name in head.indexed if name.startswith(prefix)), None)
+            if head.value and name is not None and rows.start <= name + match.key < rows.end:
+                hits[name[skip:] + match.key] = Hit(name[skip:], match.key, head.schema, head.value[0])
                 size += len(head.value[0])
             if number == limit or size >= PAGE_BYTES:
-                return Page(hits, build, match.name[skip:] + match.key)
-        return Page(hits, build, None)
+                last = match.name[skip:] + match.key
+                break
+        positions = sorted(hits, reverse=query.reverse)
+        if last is not None:  # a key that has moved beyond this page is on a later one
+            positions = [at for at in positions if (at >= last if query.reverse else at <= last)]
+        return Page([hits[at] for at in positions], build, last)
 
     async def _sealed(self, query: Query, read: Callable[[IndexStore], Awaitable[tuple[T, bytes]]]) -> tuple[T, str]:
         """Return what ``read`` has found in a complete index, and the id of its build."""

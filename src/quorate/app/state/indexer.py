@@ -65,6 +65,8 @@ class Indexer:
         changes = Changes()
         rows, errors = self._evaluate(head.schema, head.value) if head.value else ({}, {})
         self._replace(head, changes, rows)
+        for row in changes.fields.get("indexed", head.indexed):  # a copy by Quorate 0.2 has the head without its rows
+            changes.entries["index", row] = Entry("index", row, b"")
         return changes, {name: _describe(error) for name, error in errors.items()}
 
     def _replace(self, head: Head, changes: Changes, rows: dict[str, bytes]) -> None:
