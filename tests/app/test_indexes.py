@@ -11,8 +11,9 @@ import pytest
 
 import quorate.app as q
 from app.orders import Record, by_customer, eventually, fleet, keys_of, listed, open_cents, program, refusal
+from app.rig import Gate
 from quorate import aio
-from quorate.app.hosting import asking, builder, finder
+from quorate.app.hosting import asking, builder, finder, indexes
 from quorate.app.placement import builds
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.sync import SyncRunning
@@ -430,3 +431,53 @@ async def test_key_that_moves_within_the_page_while_it_is_read_is_found(monkeypa
         await eventually(order.by_customer.count)
         monkeypatch.setattr(ClusterStore, "_values", change_and_read)
         assert await keys_of(order.by_customer.find("anna", reverse=reverse)) == ["k2", "k0"][:: -1 if reverse else 1]
+
+
+@asynchronous
+async def test_joining_worker_with_an_outdated_record_keeps_writing_a_new_index(monkeypatch):
+    (old, old_order), (new, order), (late, _) = (
+        program(slots=1, a=by_customer, **more) for more in ({}, {"b": open_cents}, {"b": open_cents})
+    )
+    read_all, reads, gate = indexes.read_all, [], Gate()
+
+    async def answer_late(client):
+        reads.append(await read_all(client))
+        if len(reads) == 2:
+            await gate.wait()
+            return reads[1]
+        return reads[-1]
+
+    async with aio.local() as client, fleet(client) as workers:
+        first = await workers.start(old)
+        await eventually(old_order.a.count)
+        second = await workers.start(new)
+        monkeypatch.setattr(indexes, "read_all", answer_late)
+        joining = asyncio.create_task(workers.start(late))
+        await gate.reached()
+        await workers.stop(first)
+        await eventually(order.b.count)
+        gate.open()
+        third = await joining
+        await workers.stop(second)
+        await third.caller.reference(order.__quorate__, b"k", 0, 60).put(Record("anna", 1))
+        assert len(await rows(workers, "search/Order/b/")) == 1
+
+
+@asynchronous
+async def test_listing_keys_reads_bounded_pages_and_little_beyond_a_prefix(monkeypatch):
+    app, order = program()
+    read, sizes = ClusterStore._range, []
+
+    async def count_bytes(store, *range):
+        page = await read(store, *range)
+        sizes.append(sum(len(row.value) for row in page))
+        return page
+
+    async with run_app(app):
+        for number in range(100):
+            await order.at(f"k{number:02}", timeout=60).put(Record("x" * 200_000, 1))
+        monkeypatch.setattr(ClusterStore, "_range", count_bytes)
+        assert await listed(app.keys(order, prefix="k00")) == ["k00"]
+        assert sum(sizes) < 4 << 20
+        assert len(await listed(app.keys(order))) == 100
+        assert max(sizes) < 5 << 20

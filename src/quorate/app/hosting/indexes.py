@@ -128,14 +128,15 @@ class Indexes:
         scan, scanned_at = self._scans.get(component, ("", 0.0))
         lost = scan if 0 <= self._went_back_at - scanned_at < RECENT_SECONDS else None
         while builds is not None:
-            indexer.written = {
+            kept = {
                 name for name, index in definition.indexes.items()
                 if name in builds.indexes and builds.indexes[name].version == index.version
             }  # fmt: skip
+            indexer.written |= kept  # a builder may have added one since the record was read
             broken = [
                 name
                 for name, build in builds.indexes.items()
-                if name not in indexer.written or builds.generation != generation or build.id == lost
+                if name not in kept or builds.generation != generation or build.id == lost
             ]
             removing = builds.select("removing") if builds.generation == generation else {}
             new = replace(builds.without([name for name in broken if name not in removing]), generation=generation)

@@ -51,6 +51,7 @@ from quorate.store import KeyValue, commands
 __all__ = ["ClusterRows", "ClusterStore"]
 
 PAGE_ROWS: Final = 1000
+FIRST_PAGE_ROWS: Final = 16
 SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
@@ -105,7 +106,13 @@ class ClusterStore(BaseClusterStore):
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """See :class:`StateStore`."""
         prefix = _head_row(Address(component, 0, b""))
-        return [row.key[len(prefix) :] for row in await self._range(prefix + start, prefix_end(prefix), limit)]
+        keys: list[bytes] = []
+        count = min(limit, FIRST_PAGE_ROWS)
+        while count:  # the values come with the keys
+            rows = await self._range(prefix + (keys[-1] + b"\0" if keys else start), prefix_end(prefix), count)
+            keys += [row.key[len(prefix) :] for row in rows]
+            count = min(limit - len(keys), _next_page(rows)) if len(rows) == count else 0
+        return keys
 
     async def entries(
         self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
@@ -130,7 +137,12 @@ class ClusterStore(BaseClusterStore):
         """Return the rows ``<folder><any part>/<rest>`` with ``low <= rest < high``, and jump over most others."""
         prefix = folder.encode()
         matches: list[KeyValue] = []
-        while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), SKIP_ROWS)):
+        count = SKIP_ROWS
+        while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), count)):
+            parts = {row.key[len(prefix) :].partition(b"/")[0] for row in rows}
+            count = (
+                min(2 * count, _next_page(rows)) if 2 * len(parts) > len(rows) else SKIP_ROWS
+            )  # nothing to jump over
             for row in rows:
                 part, _, rest = row.key[len(prefix) :].partition(b"/")
                 if low <= rest < high:
@@ -264,11 +276,11 @@ class ClusterRows:
     async def dump(self) -> AsyncIterator[list[Row]]:
         """See :class:`BulkStore`."""
         for prefix in (b"state/", b"entries/", b"reminders/", b"timed/", b"search/"):
-            start, limit = prefix, 16
+            start, limit = prefix, FIRST_PAGE_ROWS
             while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
                 yield [_decode_row(row, self._daemons) for row in rows]
                 start = rows[-1].key + b"\0"
-                limit = min(PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.key) + len(row.value) for row in rows))
+                limit = _next_page(rows)
 
     async def restore(self, rows: Sequence[Row]) -> None:
         """See :class:`BulkStore`."""
@@ -293,6 +305,11 @@ class ClusterRows:
     async def _write(self, writes: list[op.Operation[Any]]) -> None:
         if not await self._client.transaction().when(*self._fence).then(*writes).commit():
             raise Rejected("another command has started to change the state of the app: let that one finish")
+
+
+def _next_page(rows: list[KeyValue]) -> int:
+    """Return how many rows like these fit into a page."""
+    return min(PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.key) + len(row.value) for row in rows))
 
 
 @functools.lru_cache(maxsize=4096)
