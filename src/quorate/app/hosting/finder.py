@@ -42,6 +42,8 @@ __all__ = ["Finder", "describe_progress"]
 
 T = TypeVar("T")
 
+FIRST_KEYS: Final = 16
+"""A prefix often has few keys, and a store may have to read the value of each key that it lists."""
 PAGE_BYTES: Final = 1 << 20
 
 
@@ -173,13 +175,14 @@ class Finder:
         return part
 
     async def _keys(self, request: ListKeys) -> KeyPage:
-        keys = await self._store.keys(request.component, request.start, PAGE_ROWS)
+        limit = FIRST_KEYS if request.prefix and request.start == request.prefix else PAGE_ROWS
+        keys = await self._store.keys(request.component, request.start, limit)
         keys = [key for key in keys if key.startswith(request.prefix)]
         slots = self._table.declarations[request.component].slots
         flags = await asyncio.gather(
             *(self._has_state(Address(request.component, slot_of(key, slots), key)) for key in keys)
         )
-        next = keys[-1] + b"\0" if len(keys) == PAGE_ROWS else None
+        next = keys[-1] + b"\0" if len(keys) == limit else None
         return KeyPage([key for key, has_state in zip(keys, flags, strict=True) if has_state], next)
 
     async def _has_state(self, address: Address) -> bool:

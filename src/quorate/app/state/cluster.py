@@ -41,7 +41,6 @@ from quorate.errors import (
     LimitExceeded,
     Moved,
     NodeFailed,
-    QuorateError,
     Rejected,
     SessionLost,
     Unsupported,
