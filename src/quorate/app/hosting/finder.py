@@ -42,6 +42,8 @@ __all__ = ["Finder", "describe_progress"]
 
 T = TypeVar("T")
 
+FIRST_KEYS: Final = 16
+"""A prefix often has few keys, and a store may have to read the value of each key that it lists."""
 PAGE_BYTES: Final = 1 << 20
 
 
@@ -79,15 +81,21 @@ class Finder:
             await self._check_bounds(query)
         rows, skip = _range(query, query.start, query.end), len(index_prefix(query.index, query.version))
         matches, build = await self._sealed(query, lambda store: store.search(rows, limit, query.reverse))
-        hits, size = [], 0
+        prefix, hits, size, last = rows.start[:skip], dict[bytes, Hit](), 0, None
         for number, match in enumerate(matches, 1):
             head = _decode(query.component, match.key, match.head)
-            if head.value and match.name in head.indexed:  # otherwise the key has changed since the row was read
-                hits.append(Hit(match.name[skip:], match.key, head.schema, head.value[0]))
+            # The key may have changed since its row was read. Then its present row counts.
+            name = next((name for name in head.indexed if name.startswith(prefix)), None)
+            if head.value and name is not None and rows.start <= name + match.key < rows.end:
+                hits[name[skip:] + match.key] = Hit(name[skip:], match.key, head.schema, head.value[0])
                 size += len(head.value[0])
             if number == limit or size >= PAGE_BYTES:
-                return Page(hits, build, match.name[skip:] + match.key)
-        return Page(hits, build, None)
+                last = match.name[skip:] + match.key
+                break
+        positions = sorted(hits, reverse=query.reverse)
+        if last is not None:  # a key that has moved beyond this page is on a later one
+            positions = [at for at in positions if (at >= last if query.reverse else at <= last)]
+        return Page([hits[at] for at in positions], build, last)
 
     async def _sealed(self, query: Query, read: Callable[[IndexStore], Awaitable[tuple[T, bytes]]]) -> tuple[T, str]:
         """Return what ``read`` has found in a complete index, and the id of its build."""
@@ -167,13 +175,14 @@ class Finder:
         return part
 
     async def _keys(self, request: ListKeys) -> KeyPage:
-        keys = await self._store.keys(request.component, request.start, PAGE_ROWS)
+        limit = FIRST_KEYS if request.prefix and request.start == request.prefix else PAGE_ROWS
+        keys = await self._store.keys(request.component, request.start, limit)
         keys = [key for key in keys if key.startswith(request.prefix)]
         slots = self._table.declarations[request.component].slots
         flags = await asyncio.gather(
             *(self._has_state(Address(request.component, slot_of(key, slots), key)) for key in keys)
         )
-        next = keys[-1] + b"\0" if len(keys) == PAGE_ROWS else None
+        next = keys[-1] + b"\0" if len(keys) == limit else None
         return KeyPage([key for key, has_state in zip(keys, flags, strict=True) if has_state], next)
 
     async def _has_state(self, address: Address) -> bool:
