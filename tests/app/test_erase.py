@@ -1,6 +1,7 @@
 """``state.erase()`` removes a key in one step, and nothing of it stays."""
 
 import asyncio
+import heapq
 import itertools
 
 import pytest
@@ -233,6 +234,10 @@ async def erase_many(store, count, request):
             await asyncio.gather(*(customer.at(key, timeout=60).pay(to, key) for key, to in pairs))
             await rig.settle()
             await asyncio.gather(*(customer.at(key, timeout=60).remove() for key in keys))
+        await rig.settle()
+        for alarm in rig.clock._alarms:  # all at once, because advance() would wait for the sweeps of one key at a time
+            alarm.due = max(alarm.due, rig.clock.now() + 1000)
+        heapq.heapify(rig.clock._alarms)
         await rig.clock.advance(2 * DAY)
         assert sum("received" in event for event in events) == count
         assert await rows(rig.running) == before
