@@ -206,8 +206,8 @@ class Story:
             for worker in self.rig.workers:
                 self._tap(worker)
             try:
-                await self._perform()
-            except QuorateError as error:
+                await asyncio.wait_for(self._perform(), 3 * PATIENCE)
+            except (QuorateError, asyncio.TimeoutError) as error:
                 self.referee.violations.append(f"the app does not recover: {error!r}")
             finally:
                 self._is_over = True

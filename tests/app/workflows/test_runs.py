@@ -13,7 +13,7 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.rig import PATIENCE, Gate, TappedStore, until
 from app.workflows.scripted import DAY, Declined, Payment, World, in_world, running
-from quorate import InvalidArgument, RequestTimeout, Unsupported
+from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
 from quorate.app.state.runs import HOLD_SECONDS
 from quorate.app.workflows import driver, engine
 
@@ -776,3 +776,24 @@ async def test_generator_that_is_left_is_closed_inside_the_run(world):
     await run.signal(world.Flow.go, None)
     await run.result(timeout=PATIENCE)
     assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 1)
+
+
+@in_world
+async def test_store_that_refuses_writes_repeats_no_step_and_is_tried_ever_more_rarely(world):
+    async def script(self, input):
+        passes.append(1)
+        return await self.do("gate")
+
+    async def refuse(commit):
+        raise NoQuorum("the store is read-only")
+
+    passes, store = [], world.rig.running.store
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    commit, store.commit = store.commit, refuse
+    world.gates["gate"].open()
+    await world.rig.clock.advance(600)
+    assert (world.log, len(passes) < 20) == (["gate"], True)
+    store.commit = commit
+    await world.rig.clock.advance(60)
+    assert await run.result(timeout=0) == "GATE"

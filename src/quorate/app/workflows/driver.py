@@ -44,7 +44,6 @@ PASS_OUTCOMES: Final = 200
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that a stream of signals does not replay it for each."""
-RETRY_SECONDS: Final = 1.0
 WAITS_SHOWN: Final = 5
 OTHER_ENTRIES: Final = 6
 """What a commit may hold besides the entries of attempts: a wait, its signal, two reminders and two index rows."""
@@ -249,6 +248,7 @@ class Driver:
             or (self._finished and self._finished[0].entry.ended is None)
         ):  # fmt: skip
             await self._in_turn(self._transact)
+            self._engine.failing_since = None
             if self._restarted is not None:
                 input, self._restarted = self._restarted, None
                 self._begin(input)
@@ -312,7 +312,7 @@ class Driver:
             if self._failure is None or isinstance(self._failure, (Indeterminate, Moved)):
                 engine.host.courier.take(chore)
             else:
-                engine.host.courier.agenda.add(chore, engine.clock.now() + RETRY_SECONDS)
+                engine.host.courier.agenda.add(chore, engine.retry_time())
 
     # Attempts
 

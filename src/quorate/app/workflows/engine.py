@@ -8,6 +8,7 @@ from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
+from quorate.app.hosting.agenda import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.hosting.host import Host
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
@@ -46,9 +47,17 @@ class Engine:
         """The runs that have work to do now. A test waits for them."""
         self.replays_always = False
         """Whether each run is unloaded after each outcome. A test may set it."""
+        self.failing_since: float | None = None
+        """Since when the store has refused the commits of runs."""
         self._limits: dict[Program | Callable[..., Any], asyncio.Semaphore] = {}
         for program in programs:
             program.check_types()
+
+    def retry_time(self) -> float:
+        """Return when a run whose commit was refused is loaded again. The pauses double while no commit succeeds."""
+        now = self.clock.now()
+        self.failing_since = self.failing_since or now
+        return now + min(max(now - self.failing_since, RETRY_SECONDS), RETRY_SECONDS_MAX)
 
     def limits(self, program: Program, step: Step) -> list[asyncio.Semaphore]:
         """Return what an attempt has to acquire: the ``concurrency=`` of its step, and a thread of its workflow."""
