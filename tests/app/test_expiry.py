@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ import quorate.app as q
 from app.customers import declare
 from app.event_loop import in_event_loop
 from app.stored_rows import DAY, database, hold, on_every_store, rows, store
+from quorate.app.hosting import janitor
 from quorate.app.placement.table import IMPORTED
 from quorate.testing import run_app
 
@@ -181,3 +183,25 @@ async def test_expiry_removes_index_rows(store):
         assert await Visit.by_page.count("home") == 1
         await rig.clock.advance(WEEK + DAY)
         assert (await Visit.by_page.count("home"), await stored_keys(rig)) == (0, set())
+
+
+@pytest.mark.parametrize("has_calls", [False, True])
+@in_event_loop
+async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
+    app, customer, _ = declare()
+    rests, visit = [], janitor.Janitor._visit
+
+    async def visit_and_call(self, owned, key):
+        if has_calls:
+            await customer.at("ben").look()
+        return await visit(self, owned, key)
+
+    async def sleep(seconds):
+        rests.append(seconds)
+
+    async with run_app(app) as rig:
+        await customer.at("anna").move("street")
+        monkeypatch.setattr(janitor.Janitor, "_visit", visit_and_call)
+        monkeypatch.setattr(janitor, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
+        await rig.clock.advance(2 * janitor.FIRST_SECONDS)
+        assert bool(rests) == has_calls

@@ -13,6 +13,7 @@ from app.rig import until
 from app.stored_rows import DAY, database, hold, kinds, on_every_store, rows, store
 from quorate import Moved
 from quorate.app.hosting import orphans
+from quorate.app.placement.table import RECEIPTS
 from quorate.app.state.head import decode_head
 from quorate.testing import run_app
 
@@ -201,3 +202,16 @@ async def test_rows_of_a_daemon_end_after_its_worker_has_gone_for_good(monkeypat
         monkeypatch.setattr(time, "time", rig.clock.now)
         await until(places, [b"places/Agent/test"])
         assert "received" not in await kinds(first)
+
+
+@in_event_loop
+async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts():
+    app, customer, _ = declare()
+    async with run_app(app) as rig:
+        await customer.at("anna").pay("ben", "1")
+        await rig.settle()
+        assert "received" in await kinds(rig.running)
+        await rig.running.client.delete(RECEIPTS)  # the database does not record it
+        await until(lambda: rig.running.watcher.table.receipts, b"")
+        await rig.clock.advance(3600)
+        assert "received" not in await kinds(rig.running)

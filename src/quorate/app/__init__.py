@@ -45,6 +45,7 @@ from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
 from quorate.app.model.headers import headers
 from quorate.app.model.index import Index
+from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
 from quorate.app.model.retry import Retry
 from quorate.app.model.search import IndexNotReady
@@ -64,6 +65,7 @@ __all__ = [
     "Index",
     "IndexNotReady",
     "IndexStore",
+    "Listing",
     "Proceed",
     "Retry",
     "Run",

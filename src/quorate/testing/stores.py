@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import random
 import time
-import unittest
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, get_args
 
@@ -329,9 +328,9 @@ class StateStoreSuite:
 
     # Indexes
 
-    def _index_store(self) -> IndexStore:
+    def _index_store(self) -> IndexStore | None:
         if not any(hasattr(self.store, name) for name in ("search", "seal")):
-            raise unittest.SkipTest("the store does not implement the optional IndexStore")
+            return None  # the protocol is optional; programs that call the tests directly would not expect a skip
         if not isinstance(self.store, IndexStore):
             raise AssertionError("the store lacks one of search(), count() and seal()")
         return self.store
@@ -339,6 +338,8 @@ class StateStoreSuite:
     @_test
     async def test_index_entries_are_searched_by_name_and_key(self) -> None:
         store, matches = self._index_store(), []
+        if store is None:
+            return
         await self._write(Address("Carts", 1, b"other"), b"head", Entry("index", b"i/a.", b""))
         for key in NAMES:
             names = [b"i/a.", b"i/\0%\xff'.", b"i/k%b." % key.hex().encode()]
@@ -355,6 +356,8 @@ class StateStoreSuite:
     @_test
     async def test_index_entries_change_only_with_their_commit(self) -> None:
         store, rows = self._index_store(), IndexRange("Cart", "i", b"i/", b"i0")
+        if store is None:
+            return
         address = Address("Cart", 1, random.Random(1).randbytes(1024))
         old, new = b"i/a" + random.Random(2).randbytes(650), b"i/b."
         move = (Entry("index", old, None), Entry("index", new, b""))
@@ -372,6 +375,8 @@ class StateStoreSuite:
     @_test
     async def test_seals_are_set_replaced_and_deleted(self) -> None:
         store = self._index_store()
+        if store is None:
+            return
         await store.seal("Carts", "i", b"other")
         await store.seal("Cart", "j", b"other")
         for seal in (b"", b"one", b"two", b""):

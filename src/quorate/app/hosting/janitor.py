@@ -1,7 +1,7 @@
 """Visits the keys of this worker's slots now and then, to erase those that have expired and to tidy the others.
 
 A row for each key that says when it is due would burden every write, and the cluster store reads all such rows of a
-slot whenever one is due. A round costs calls nothing, and also finds what earlier releases have left.
+slot whenever one is due. A round adds nothing to a write, and also finds what earlier releases have left.
 """
 
 from __future__ import annotations
@@ -39,6 +39,9 @@ TIDY_SECONDS: Final = 86_400.0
 PAGE_KEYS: Final = 256
 VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
+REST_FACTOR: Final = 4.0
+REST_SECONDS_MAX: Final = 1.0
+"""While the worker serves calls, a round rests this many times as long as a page has taken."""
 TURN_SECONDS: Final = 5.0
 """How long an expired key may take to end its running calls."""
 
@@ -134,12 +137,18 @@ class Janitor:
             dues[owned] = min(dues[owned], due)
 
         while slots and (keys := await storage.read(storage.store.keys(name, start, PAGE_KEYS))):
+            began, calls = time.monotonic(), self._count_calls()
             owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
             await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned is not None))
             start = keys[-1] + b"\0"
+            if self._count_calls() != calls:
+                await asyncio.sleep(min((time.monotonic() - began) * REST_FACTOR, REST_SECONDS_MAX))
         self._visits.update({owned.state: (now, due) for owned, due in dues.items()})
         if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
             await purge(self._clock.now())
+
+    def _count_calls(self) -> int:
+        return sum(outcomes.total for outcomes in self._host.facilities.problems.outcomes.values())
 
     # One key
 

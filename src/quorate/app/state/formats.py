@@ -26,5 +26,8 @@ class Formats(Protocol):
     async def require(self, feature: str, format: int = 2) -> None:
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
 
+    async def release_receipts(self) -> None:
+        """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
+
     async def prepare_message(self) -> None:
         """Decide whether a new app releases receipts. This precedes each message."""

@@ -21,6 +21,7 @@ from quorate.app.state.key import KeyState
 from quorate.app.state.messages import Receipt, StoredMessage
 from quorate.app.state.store import Address, Entry
 from quorate.client.keys import prefix_end
+from quorate.errors import Unsupported
 
 __all__ = ["SWEEP_RECEIPT", "add_receipt", "is_in_outbox", "release", "release_unnamed", "sweep_of"]
 
@@ -60,8 +61,13 @@ async def is_in_outbox(state: KeyState, sender: Address, name: bytes, id: str) -
 async def release(state: KeyState, pair: bytes) -> float | None:
     """Delete a receipt and its sweep if its sender is done with the pair. Returns when to look again, if at all."""
     storage = state.slot.storage
-    if not storage.formats.releases_receipts:  # the state was copied from an app that did
-        return storage.clock.now() + WAITING_SECONDS
+    if (
+        not storage.formats.releases_receipts
+    ):  # only an app that did has such a sweep, so this one has adopted its state
+        try:
+            await storage.formats.release_receipts()
+        except Unsupported:
+            return storage.clock.now() + WAITING_SECONDS
     releasing = state.releasing = state.releasing or set()
     releasing.add(pair)
     try:
