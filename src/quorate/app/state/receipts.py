@@ -61,9 +61,7 @@ async def is_in_outbox(state: KeyState, sender: Address, name: bytes, id: str) -
 async def release(state: KeyState, pair: bytes) -> float | None:
     """Delete a receipt and its sweep if its sender is done with the pair. Returns when to look again, if at all."""
     storage = state.slot.storage
-    if (
-        not storage.formats.releases_receipts
-    ):  # only an app that did has such a sweep, so this one has adopted its state
+    if not storage.formats.releases_receipts:  # the app has adopted the state of one that did
         try:
             await storage.formats.release_receipts()
         except Unsupported:
