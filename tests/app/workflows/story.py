@@ -104,7 +104,7 @@ class Story:
             await worker.__aexit__(None, None, None)
         else:
             await self.rig.kill(worker)
-        self._tap(await self.rig.start_worker())
+        await self.rig.start_worker()
 
     async def _outlast_retentions(self):
         clock = self.rig.clock
@@ -119,6 +119,18 @@ class Story:
             self._is_out = False
 
     # The store
+
+    def _create_worker(self, create, **options):
+        """Return a worker whose store is tapped before it joins, because it may be the only one."""
+        worker = create(**options)
+        add = worker.resources.add
+
+        def tap_and_add(resources):  # the worker adds its engine when it has opened its store
+            self._tap(worker)
+            add(resources)
+
+        worker.resources.add = tap_and_add
+        return worker
 
     def _tap(self, worker):
         store = worker.store
@@ -205,6 +217,7 @@ class Story:
             self.main = self.Flow.at(MAIN, timeout=PATIENCE)
             for worker in self.rig.workers:
                 self._tap(worker)
+            self.rig._run = functools.partial(self._create_worker, self.rig._run)
             try:
                 await asyncio.wait_for(self._perform(), 3 * PATIENCE)
             except (QuorateError, asyncio.TimeoutError) as error:

@@ -778,10 +778,13 @@ async def test_generator_that_is_left_is_closed_inside_the_run(world):
     assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 1)
 
 
+@pytest.mark.parametrize("sleeps", [False, True])
 @in_world
-async def test_store_that_refuses_writes_repeats_no_step_and_is_tried_ever_more_rarely(world):
+async def test_store_that_refuses_writes_repeats_no_step_and_is_tried_ever_more_rarely(world, sleeps):
     async def script(self, input):
         passes.append(1)
+        if sleeps:  # the refused commit has reminders, which the worker then looks at again
+            await self.sleep(1)
         return await self.do("gate")
 
     async def refuse(commit):
@@ -789,11 +792,11 @@ async def test_store_that_refuses_writes_repeats_no_step_and_is_tried_ever_more_
 
     passes, store = [], world.rig.running.store
     run = await world.start(script)
-    await world.gates["gate"].reached()
+    await (world.rig.settle() if sleeps else world.gates["gate"].reached())
     commit, store.commit = store.commit, refuse
     world.gates["gate"].open()
     await world.rig.clock.advance(600)
-    assert (world.log, len(passes) < 20) == (["gate"], True)
+    assert (world.log, len(passes) < 20) == (["gate"] * (not sleeps), True)
     store.commit = commit
     await world.rig.clock.advance(60)
     assert await run.result(timeout=0) == "GATE"

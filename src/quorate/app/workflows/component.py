@@ -110,6 +110,8 @@ class Runs(Component[str]):
             await stored.clean_up()
         elif stored.record.status != "stuck" or stored.record.epoch != self.epoch:
             if self._driver is None:
+                if self.engine.failing_since is not None:
+                    await stored.save()  # if this fails too, the reminder pauses, and nothing is replayed in vain
                 driver = self._create_driver()
                 try:
                     await driver.load()  # here, so that the trial of the reminder covers code that ends the worker
