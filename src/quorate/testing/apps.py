@@ -18,8 +18,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, final
 
-import msgspec
-
 from quorate import aio
 from quorate.app import App, Component, Running, WorkflowHandle
 from quorate.app.calling.reference import Reference
@@ -28,7 +26,7 @@ from quorate.app.hosting.host import Host
 from quorate.app.model.clock import Alarm, Clock, Duration, to_seconds, use_outside
 from quorate.app.model.resources import Provided
 from quorate.app.state.store import StateStore
-from quorate.app.workflows.control import read_journal
+from quorate.app.workflows.control import export_journal
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
 
@@ -204,7 +202,7 @@ class AppRig:
         """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`."""
         if not isinstance(run, WorkflowHandle):
             raise InvalidArgument(f"invalid run {run!r}: expected a handle, such as Checkout.at('order-17')")
-        return msgspec.json.encode((await read_journal(run))[0])
+        return await export_journal(run)
 
     # Faults
 

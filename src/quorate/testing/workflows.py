@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from quorate.app import Workflow
 from quorate.app.calling.reference import Reference, reference_class
 from quorate.app.model.clock import Clock
@@ -31,10 +29,7 @@ async def replay(
     definition = vars(workflow).get("__quorate__")
     if definition is None:
         raise ConfigError(f"{workflow.__name__} does not belong to an app: decorate it with @app.workflow")
-    try:
-        stored = msgspec.json.decode(journal, type=Journal)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"invalid journal: {error}; pass the JSON of one run") from None
+    stored = Journal.from_json(journal)
     if stored.workflow != definition.name or stored.record.version > VERSION or INPUT not in stored.entries:
         raise InvalidArgument(
             f"the journal is of {stored.workflow} in version {stored.record.version}: pass a whole one of "

@@ -10,8 +10,9 @@ from quorate.app.hosting.host import Host
 from quorate.app.hosting.owned import OwnedSlot
 from quorate.app.hosting.requests import Erase, Release
 from quorate.app.state.receipts import release_unnamed
+from quorate.app.state.runs import is_open_run
 from quorate.app.state.view import StateView
-from quorate.errors import Moved
+from quorate.errors import Moved, Rejected
 
 __all__ = ["serve_erasing"]
 
@@ -26,6 +27,11 @@ async def serve_erasing(host: Host, owned: OwnedSlot, request: Erase | Release, 
         if owned.closing:
             raise Moved(f"the slot of {owned.definition.name} is moving; try again")
         with contextlib.closing(owned.open(key)) as state:
+            if hasattr(owned.definition.cls, "__quorate_program__") and await is_open_run(state):
+                raise Rejected(  # its parents would wait for ever
+                    f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
+                    "`quorate app runs` first"
+                )
             await StateView(state, owned.definition, lambda: None).erase()
         host.facilities.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data

@@ -15,7 +15,7 @@ from quorate.app.state.head import Result, decode_head
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 
-__all__ = ["HOLD_SECONDS", "RUNNING", "STEP_RESULT", "RunHead", "caller_of", "hold_result"]
+__all__ = ["HOLD_SECONDS", "RUNNING", "STEP_RESULT", "RunHead", "caller_of", "hold_result", "is_open_run"]
 
 RUNNING: Final = b"quorate.running"
 """The reminder of a run that is running or stuck. It is for the next owner of the slot, so it is never overdue."""
@@ -37,6 +37,13 @@ class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
 def caller_of(run: Address, step_id: str) -> str:
     """Return the ``caller`` in the id of a call from a run. A step id begins with the run's incarnation."""
     return f"{STEP_RESULT.decode()}{run.component}:{run.key.hex()}:{step_id}"
+
+
+async def is_open_run(state: KeyState) -> bool:
+    """Return whether the key of a workflow has a run that has not ended."""
+    await state.load()
+    value = state.latest.value
+    return bool(value and msgspec.msgpack.decode(value[0], type=RunHead).ended is None)
 
 
 async def hold_result(state: KeyState, name: bytes) -> float | None:

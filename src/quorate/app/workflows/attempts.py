@@ -42,6 +42,8 @@ FAILURES_KEPT: Final = 10
 SHOWN_BYTES_MAX: Final = 2048
 """Longer arguments are not stored: a replay needs only their digest."""
 PREVENTED_SECONDS_MAX: Final = 10.0
+ALONE_SECONDS: Final = 5.0
+"""How long a suspect keeps the others waiting. A step may take minutes, and a worker may have hundreds."""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 
@@ -184,7 +186,9 @@ class Attempt:
         while trial == "run alone":
             with contextlib.suppress(Overloaded):
                 await trials.enter()
-                stack.callback(trials.leave)
+                turn = stack.enter_context(contextlib.ExitStack())
+                turn.callback(trials.leave)
+                stack.callback(asyncio.get_running_loop().call_later(ALONE_SECONDS, turn.close).cancel)
                 break
         entry.epoch, entry.is_alone = site.epoch, trial == "run alone"
         task, self._task = self._task, None  # interrupting a write would replace the instance
@@ -268,7 +272,9 @@ class Attempt:
         except InvalidArgument as error:
             is_final = is_workflow(step.reference)  # it has another input, has ended, or does not exist
             refusal = CallFailed(str(error), type="InvalidArgument", text=str(error))
-            if is_final and step.is_compensation:
+            if is_final and step.is_compensation and step.method.name == "start":
+                self._refuse(f"the compensation {step.name} was refused: {error}")
+            elif is_final and step.is_compensation:
                 self._succeed(_NONE)
             else:
                 self._fail(refusal, Retry(attempts=1) if is_final else policy)

@@ -216,13 +216,17 @@ class Runs(Component[str]):
     # For other runs
 
     @call(idempotent=True)
-    async def follow(self, parent: Parent, arguments: bytes) -> None:
-        """Send the outcome to a parent. With ``arguments``, start the run first."""
+    async def follow(self, parent: Parent, arguments: bytes) -> bool:
+        """Send the outcome to a parent. With ``arguments``, start the run first, and return False if it existed."""
         with _refusing():
             if arguments:
+                existed = (await self._load()).exists
                 await self._start(*self.__quorate__.methods["start"].decode_arguments(arguments))
+                if existed:
+                    return False
             await self._record()
             await self._stored.add_parent(parent)
+        return True
 
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:

@@ -18,7 +18,10 @@ from quorate.app.workflows.component import Page, Runs
 from quorate.app.workflows.journal import END, INPUT, Entry, Journal, Kind, WorkflowStatus, to_datetime
 from quorate.errors import InvalidArgument
 
-__all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "read_journal", "workflows_of"]
+__all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
+
+_LAST_TIME: Final = 253_402_214_400.0
+"""The last day that a datetime can hold. A wait that ends later is shown without an end."""
 
 
 class AttemptReport(msgspec.Struct, frozen=True):
@@ -84,6 +87,11 @@ async def read_journal(reference: Any) -> tuple[Journal, dict[str, Entry]]:
     return Journal(reference.definition.name, reference.key.decode(), page.record, entries), page.open
 
 
+async def export_journal(reference: Any) -> bytes:
+    """Return a run as JSON."""
+    return msgspec.json.encode((await read_journal(reference))[0])
+
+
 @final
 class RunControl:
     """The runs of one app. Methods raise InvalidArgument for an unknown workflow or run, and for one that has ended."""
@@ -110,7 +118,7 @@ class RunControl:
 
     async def journal(self, workflow: str, id: str) -> bytes:
         """Return a run as JSON, for :func:`quorate.testing.replay`."""
-        return msgspec.json.encode((await read_journal(self._at(workflow, id)))[0])
+        return await export_journal(self._at(workflow, id))
 
     async def report(self, workflow: str, id: str) -> RunReport:
         """Return a run with its steps."""
@@ -165,7 +173,9 @@ def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepRep
 
 
 def _report_of(entry: Entry, state: Any) -> StepReport:
-    ended, until = (None if time is None else to_datetime(time) for time in (entry.ended, entry.until))
+    ended, until = (
+        None if time is None or time > _LAST_TIME else to_datetime(time) for time in (entry.ended, entry.until)
+    )
     failures = tuple(
         AttemptReport(to_datetime(one.started), to_datetime(one.ended), one.text) for one in entry.failures
     )

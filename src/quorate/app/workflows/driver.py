@@ -459,6 +459,7 @@ class Driver:
             if size and size + _size_of(entry) > stored.value_max:
                 break
             step, size = self._finished.pop(0).step, size + _size_of(entry)
+            entry.shares_commit = bool(outcomes) and entry.ended is not None
             await stored.write(*self._number(step.key, entry))
             if entry.ended is None:
                 self._paused[step.key] = entry

@@ -12,7 +12,7 @@ import msgspec
 
 from quorate.app.model.exceptions import Exceptions
 from quorate.app.state.runs import RunHead
-from quorate.errors import CallFailed, Canceled, StepFailed, WaitTimeout
+from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
     "CHILD", "END", "INPUT", "STEPS_MAX", "VERSION", "Entry", "Error", "Failure", "Journal", "Kind", "Parent", "Record",
@@ -102,6 +102,8 @@ class Entry(msgspec.Struct, omit_defaults=True, gc=False):
     """Only for operators, and empty if they are long."""
     is_compensation: bool = False
     position: int = 0
+    shares_commit: bool = False
+    """With the outcome before it, so the code had not seen that one when this one was stored."""
     ended: float | None = None
     value: bytes = b""
     error: Error | None = None
@@ -163,6 +165,14 @@ class Journal(msgspec.Struct, frozen=True):
     id: str
     record: Record
     entries: dict[str, Entry]
+
+    @classmethod
+    def from_json(cls, text: bytes | str) -> Journal:
+        """Return an exported run. Raises InvalidArgument."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except msgspec.DecodeError as error:
+            raise InvalidArgument(f"invalid journal: {error}; pass the JSON of one run") from None
 
 
 class WorkflowStatus(msgspec.Struct, frozen=True):

@@ -12,13 +12,16 @@ import logging
 import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, final
+
+from quorate.errors import Canceled
 
 __all__ = ["RunLoop"]
 
 CALLBACKS_MAX: Final = 200_000
 """The most callbacks between two outcomes. Code that polls with ``asyncio.sleep(0)`` would block its worker."""
+_WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
 _FOREIGN: Final = (
     "add_reader", "add_writer", "create_connection", "create_datagram_endpoint", "create_server",
     "create_unix_connection", "getaddrinfo", "getnameinfo", "run_in_executor", "sock_accept", "sock_connect",
@@ -85,6 +88,16 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
             if task is not None:
                 _enter_task(outer, task)
 
+    def inner_waits(self) -> Iterator[asyncio.Future[Any]]:
+        """Yield the futures on which tasks wait in ``asyncio.wait``, in a queue, or for a lock or an event."""
+        for task in self.tasks:
+            awaited, module = task.get_coro(), None
+            while (frame := getattr(awaited, "cr_frame", None)) is not None:
+                awaited, module = awaited.cr_await, frame.f_globals.get("__name__")  # type: ignore[union-attr]
+            future = task._fut_waiter  # type: ignore[attr-defined]
+            if module in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
+                yield future
+
     def _close_generator(self, generator: Any) -> None:
         """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
         if self.is_draining and not self.is_quiet:
@@ -148,7 +161,7 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Log the error of a callback, or of a task that nothing has awaited."""
-        if not self.is_quiet:
+        if not (self.is_quiet or isinstance(context.get("exception"), Canceled)):
             _log.warning("in a workflow: %s", context.get("message"), exc_info=context.get("exception"))
 
 

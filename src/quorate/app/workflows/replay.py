@@ -165,8 +165,8 @@ class Replay:
         self.instance: Any = object.__new__(program.cls)
         vars(self.instance).update(resources, id=id)
         self._record = record
-        self._stored = -1
-        """The position of the last stored outcome, if the run has been loaded from the store."""
+        self._stored = self._last_commit = -1
+        """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
         self._counts: dict[str, int] = {}
         self._begun = 0
         self._compensations: list[Step] = []
@@ -195,6 +195,7 @@ class Replay:
         """Begin, and hand out the stored outcomes. Yields after each, so that the caller can do other work."""
         outcomes = sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
         self._stored = outcomes[-1][1].position if outcomes else 0
+        self._last_commit = max((entry.position for _, entry in outcomes if not entry.shares_commit), default=0)
         self.begin(input)
         for key, entry in outcomes:
             if self.fault is not None:
@@ -271,7 +272,8 @@ class Replay:
             pending = [step for step in (*self.steps.values(), *self.waits.values()) if not step.is_abandoned]
             for step in pending:
                 self._abandon(step)
-                step.future.set_exception(Canceled(f"{self.program.name} {self.id!r} was canceled"))
+            for future in dict.fromkeys((*(step.future for step in pending), *self.loop.inner_waits())):
+                future.set_exception(Canceled(f"{self.program.name} {self.id!r} was canceled"))
 
     def unload(self) -> Fault | None:
         """End the tasks without any effect. Returns a fault if they cannot be ended."""
@@ -426,8 +428,9 @@ class Replay:
 
     async def _follow(self, step: Step) -> None:
         """Start a child, or ask one for its outcome. It is sent even if this run asks only after the retention."""
-        await self._await(step, asks_child=True)
-        self._children[f"{step.method.component}@{_address(step.reference)}"] = step.key
+        step.decode = msgspec.msgpack.decode
+        if await self._await(step, asks_child=True) is not False:  # None: the child has been erased since
+            self._children[f"{step.method.component}@{_address(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
@@ -525,9 +528,9 @@ class Replay:
         if name not in self.patches:
             if not isinstance(name, str) or len(name) > 100 or len(self.patches) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
-            if self.position < self._stored or self.position <= self._record.passed:
+            if self.position < self._last_commit or self.position <= self._record.passed:
                 is_new = False
-            else:  # after the last stored outcome, earlier code may have gone on without leaving a trace
+            else:  # after the last commit, earlier code may have gone on without leaving a trace
                 is_new = self.position > self._stored or name in self._record.known_patches
             self.patches[name] = is_new
             self.has_new_patches |= is_new
@@ -536,6 +539,8 @@ class Replay:
     def restart(self, input: Any) -> NoReturn:
         """See :meth:`Workflow.restart`."""
         if not (self.is_ending or self.is_unloaded or self._restart):
+            if not self.position:
+                self.stop("run() restarts before its first step, and so would never end: await a step or a wait first")
             try:
                 self._restart = self.program.encode(input, self.program.input_type, "the input")
             except QuorateError as error:
