@@ -71,7 +71,7 @@ cdef class Window:
     cdef int size_min, size_max
     cdef double shrunk_at
 
-    def __init__(self):
+    def __cinit__(self):
         self.size_min, self.size_max, self.size = WINDOW_MIN, WINDOW_MAX, 4 * WINDOW_MIN
 
     cpdef double begin(self) except? -1:

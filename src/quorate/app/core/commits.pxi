@@ -170,7 +170,9 @@ cdef class BaseKeyState:
         cdef Py_ssize_t growth = -1
         slot = self.slot
         self.submits += 1
-        slot.is_tidy = False
+        if slot.is_tidy:
+            slot.is_tidy = False
+            slot.storage.note_untidy(slot.slot_id[0])
         if slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
             self._add_fields(changes)
         if slot.indexer is not None and "value" in changes.fields:

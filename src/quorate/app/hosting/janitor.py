@@ -93,7 +93,12 @@ class Janitor:
         if not self._is_closed:
             self._alarms[definition.name] = self._clock.call_later(seconds, functools.partial(self._begin, definition))
 
+    def _wake(self, definition: Definition, due: float) -> None:
+        self._alarms[definition.name].cancel()
+        self._schedule(definition, min(due - self._clock.now(), TIDY_SECONDS))
+
     def _begin(self, definition: Definition) -> None:
+        self._storage.resting.pop(definition.name, None)
         self._host.courier.rounds += 1
         self._host.facilities.tasks.start(self._run(definition))
 
@@ -108,8 +113,15 @@ class Janitor:
             longest = shortest
         finally:
             self._host.courier.rounds -= 1
-        due = min((self._due(owned) for owned in self._slots(definition)), default=math.inf)
-        self._schedule(definition, min(max(due - self._clock.now(), shortest), longest))
+        slots, now = self._slots(definition), self._clock.now()
+        due = max(min(map(self._due, slots), default=math.inf), now + shortest)
+        needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
+        if needs_rounds or not all(owned.state.is_tidy for owned in slots):
+            self._schedule(definition, min(due - now, longest))
+        else:
+            self._storage.resting[definition.name] = functools.partial(self._wake, definition, due)
+            if due < math.inf:
+                self._schedule(definition, due - now)
 
     def _slots(self, definition: Definition) -> list[OwnedSlot]:
         return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]

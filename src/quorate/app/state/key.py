@@ -66,6 +66,13 @@ class Storage:
     outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
     """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
     window: Window = field(default_factory=Window)
+    resting: dict[str, Callable[[], None]] = field(default_factory=dict)
+    """What wakes the janitor, for each component whose slots are all tidy."""
+
+    def note_untidy(self, component: str) -> None:
+        """Say that a slot is new here, or has been changed since the janitor's last round."""
+        if (wake := self.resting.pop(component, None)) is not None:
+            wake()
 
     def require(self, feature: str, format: int = 2) -> Awaitable[None]:
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
@@ -107,6 +114,7 @@ class SlotState:
         """Whether no key has been changed since the janitor's last round."""
         self.keys: dict[bytes, KeyState] = {}
         self._is_taken = False
+        storage.note_untidy(slot_id[0])
 
     async def take(self) -> None:
         """Shut out the former owner. This must precede every read, or the read could miss that owner's last commit."""
