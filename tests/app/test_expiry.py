@@ -205,3 +205,19 @@ async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
         monkeypatch.setattr(janitor, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
         await rig.clock.advance(2 * janitor.FIRST_SECONDS)
         assert bool(rests) == has_calls
+
+
+@in_event_loop
+async def test_rounds_stop_while_nothing_is_written_and_a_write_brings_one_within_a_day(monkeypatch):
+    app, customer, _ = declare()
+    rounds, run = [], janitor.Janitor._run
+    monkeypatch.setattr(janitor.Janitor, "_run", lambda *arguments: rounds.append(1) or run(*arguments))
+    async with run_app(app) as rig:
+        await customer.at("anna").move("street")
+        await rig.clock.advance(WEEK)
+        rounds.clear()
+        await rig.clock.advance(WEEK)
+        assert not rounds
+        await customer.at("anna").move("road")
+        await rig.clock.advance(DAY)
+        assert rounds
