@@ -27,10 +27,13 @@ FIGURES = {
     "gil": ["bench/gil.py --out bench/results"],
     "growth": ["bench/growth.py --out bench/results"],
     "ring-peers": ["bench/peers/ring.py"],
-    "components": ["bench/app.py", "bench/app.py --distance 0.06"],
-    "stored-state": ["bench/peers/components.py --rounds 9"],
+    "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
+    "call-cost": ["bench/call_cost.py"],
+    "latency": ["bench/latency.py", "bench/latency.py --freeze"],
+    "stored-state": ["bench/peers/components.py --rounds 5"],
+    "indexes": ["bench/indexes.py cluster", "bench/indexes.py postgres"],
     "workflows": ["bench/workflows.py"],
-    "postgres": ["bench/app_stores.py --rounds 9 --keys 5000000"],
+    "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
     "overload": ["bench/overload.py --plot bench/results/overload.svg"],
     "delivery": ["bench/delivery.py"],
     "cluster": [
@@ -69,6 +72,8 @@ def measure(name: str, options: argparse.Namespace) -> None:
         extra = ["--restate", options.restate] if options.restate and name in ("stored-state", "workflows") else []
         if name == "workflows":
             extra += (["--temporal", options.temporal] if options.temporal else []) + ["--dbos"] * options.dbos
+        if name == "call-cost" and options.before:
+            extra = ["--before", options.before]
         command = [sys.executable, *shlex.split(arguments), *extra]
         output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
         body = f"```text\n{output}\n```" if arguments.startswith("-m pytest") else output
@@ -121,6 +126,7 @@ PAGES = {"docs/benchmarks.md": with_current_tables, "README.md": with_current_ti
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
+    parser.add_argument("--before", metavar="PYTHON", help="also measure the cost of calls with the release in it")
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
     parser.add_argument("--dbos", action="store_true", help="also measure DBOS")

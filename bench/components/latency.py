@@ -1,8 +1,9 @@
 """Percentiles of calls that arrive at a fixed rate, with many active keys: `python bench/latency.py`.
 
-A worker activates 100,000 keys. For each kind of call, 64 tasks first find its capacity. Then calls of random keys
+A worker activates 100,000 keys. For each kind of call, 64 callers first find its capacity. Then calls of random keys
 arrive at half of that rate, whether or not earlier ones have ended, and each is timed from the moment at which it was
-due. The pauses of the worker's garbage collector are timed meanwhile. Uses uvloop if it is installed.
+due. Each call has its own task in both parts, which costs about as much as a read. The pauses of the worker's garbage
+collector are timed meanwhile. Uses uvloop if it is installed.
 """
 
 from __future__ import annotations
@@ -80,12 +81,15 @@ async def measure_method(method: str, keys: int, seconds: float) -> dict[str, fl
         latencies.append(time.perf_counter() - due)
 
     start = time.perf_counter()
-    rate = await repeat(call, lambda _: time.perf_counter() > start + seconds / 4) / (time.perf_counter() - start) / 2
     latencies: list[float] = []
+    count = await repeat(lambda: asyncio.create_task(timed(0.0)), lambda _: time.perf_counter() > start + seconds / 4)
+    rate = count / (time.perf_counter() - start) / 2
+    latencies.clear()
     tasks: set[asyncio.Task[None]] = set()
     start, started = time.perf_counter(), 0
     for tick in range(1, int(seconds / TICK_SECONDS)):
         due = start + tick * TICK_SECONDS
+        await asyncio.sleep(0)  # also when it is late, or the calls would not run until it has caught up
         while (early := due - time.perf_counter()) > 0:
             await asyncio.sleep(early if early > TICK_SECONDS else 0)
         while started < rate * tick * TICK_SECONDS:
