@@ -120,16 +120,8 @@ def releases(session: nox.Session) -> None:
 
 @stage
 def upgrades(session: nox.Session) -> None:
-    """Replace the running nodes and workers of each earlier release, one at a time."""
-    for release, script, variants in (
-        ("6e297ea", "check_upgrade.py", [[]]),
-        ("0f045d3", "check_mixed.py", [[]]),
-        ("fb1f381", "check_mixed.py", [[], ["--postgres"]]),
-    ):
-        with installed_release(session, release) as old_python:
-            path = str(TREE / "tests/releases" / release / script)
-            for options in variants:
-                run_and_report(session, "python", path, old_python, active_python(), *options)
+    """Replace the running nodes and workers of the last release, one at a time."""
+    upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
@@ -162,6 +154,13 @@ def slow(session: nox.Session) -> None:
     session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
     with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
         run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
+
+
+@stage
+def history(session: nox.Session) -> None:
+    """Replace the running nodes and workers of the releases before the last. Building them takes most of the time."""
+    upgrade_from(session, "6e297ea", "check_upgrade.py", [])
+    upgrade_from(session, "0f045d3", "check_mixed.py", [])
 
 
 @stage
@@ -198,6 +197,14 @@ def run_and_report(session: nox.Session, *command: str) -> str:
     output = str(session.run(*command, silent=True))
     print(*(f"gate: {line}" for line in output.splitlines()), sep="\n", flush=True)
     return output
+
+
+def upgrade_from(session: nox.Session, release: str, script: str, *variants: list[str]) -> None:
+    """Run the upgrade script of a release once with each list of options."""
+    with installed_release(session, release) as old_python:
+        path = str(TREE / "tests/releases" / release / script)
+        for options in variants:
+            run_and_report(session, "python", path, old_python, active_python(), *options)
 
 
 def run_tests(session: nox.Session, *arguments: str, **environment: str) -> None:
