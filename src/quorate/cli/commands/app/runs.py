@@ -66,10 +66,10 @@ async def list_command(
     async with connect_admin(**target) as admin:
         if workflow is None:
             statuses = list(STATUSES) if status is None else [status]
-            counts = [
-                {"workflow": name, **{status: await count_runs(admin, name, status) for status in statuses}}
-                for name in workflows_of(admin.table)
-            ]
+            counts: list[dict[str, object]] = []
+            for name in workflows_of(admin.table):
+                totals = {status: await count_runs(admin, name, status) for status in statuses}
+                counts.append({"workflow": name, **totals})
             rows = [list(row.values()) for row in counts]
             print_page({"workflows": counts, "next": None}, as_json, "workflows", ["workflow", *statuses], rows)
             return
