@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate.app.core._core import find_runtime
+from quorate.app.core._core import RuntimeFinder
 from quorate.app.hosting.vitals import Vitals
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
@@ -97,7 +97,7 @@ class App:
         self.extensions = Extensions()
         self._statistics = CallStatistics()
         self._running: list[Running] = []
-        runtime = functools.partial(find_runtime, self._running, lambda: self.running.runtime)
+        runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
         self._declarer = Declarer(name, self.extensions, runtime)
 
     # Declaring

@@ -1,4 +1,5 @@
 # distutils: language = c++
+# distutils: sources = csrc/xxh3.c
 # cython: auto_pickle=False
 """Everything that a successful call passes through, in the order in which it does.
 
@@ -25,8 +26,10 @@ to one event loop, and only that loop's thread changes it. All times are seconds
 """
 
 cimport cython
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.contextvars cimport PyContext_Copy, PyContext_Enter, PyContext_Exit, PyContextVar_Set, get_value
+from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.object cimport PyObject, PyObject_Call, PyTypeObject
 from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT
 from cpython.time cimport monotonic
@@ -34,7 +37,10 @@ from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 from libcpp.algorithm cimport nth_element
+from libcpp.string cimport string
 from posix.unistd cimport getpid
+
+from quorate._csrc cimport xxh3_64
 
 import asyncio
 import itertools
@@ -55,7 +61,6 @@ from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import Extra, decode_messages, encode_message
 from quorate.errors import CallFailed, LimitExceeded, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
-from quorate.ring import hash64
 from quorate.store import commands
 
 # Names of other modules that every call needs, without the lookup of a global.

@@ -239,7 +239,7 @@ cdef class BaseKeyState:
         batch.is_open = False
         if batch.writes_head and batch.data is None:
             batch.data = bytes_of(batch.head)
-        entries = list(batch.entries.values()) if batch.entries else []
+        entries = [entry for entry in batch.entries.values()]
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
         self.sent_at = self.window.begin()
         try:

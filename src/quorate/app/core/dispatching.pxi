@@ -3,6 +3,14 @@
 LATE_SECONDS = 0.05  # a call that has spent longer in buffers has not found a worker that keeps up
 
 
+cdef class BaseOwnedSlot:
+    """One ownership of a slot."""
+
+    cdef public object epoch
+    cdef public bint closing
+    cdef public dict activations
+
+
 cdef class BaseHost:
     """Finds the activation for a call.
 
@@ -14,9 +22,10 @@ cdef class BaseHost:
     cdef readonly dict _methods  # by path: the method, its line, and its outcomes
     cdef object held  # asks the session
     cdef object incoming_class
+    cdef Starter starter
 
-    def __init__(self, dict methods, incoming_class):
-        self.owned, self._methods, self.incoming_class = {}, methods, incoming_class
+    def __init__(self, dict methods, incoming_class, Starter starter not None):
+        self.owned, self._methods, self.incoming_class, self.starter = {}, methods, incoming_class, starter
 
     def use_session(self, session):
         """Serve calls while this session is alive. None stops that."""
@@ -28,9 +37,11 @@ cdef class BaseHost:
 
     def receive(self, Call call not None, answer):
         """Serve a call, and return its invocation. Raises an error only if the call was not started."""
-        return self.admit(call, answer, read_clock(), False, False)
+        return self.admit(call, answer, None, read_clock(), False, False)
 
-    cdef BaseInvocation admit(self, Call call, object answer, double arrived_at, bint eager, bint is_late):
+    cdef BaseInvocation admit(
+        self, Call call, object answer, BaseDispatcher remote, double arrived_at, bint eager, bint is_late
+    ):
         """Return the invocation of a call, or None if there is no such method."""
         cdef tuple served = self._methods.get(call.method)
         if served is None:
@@ -42,7 +53,7 @@ cdef class BaseHost:
         else:
             incoming = BaseInvocation.__new__(self.incoming_class)
             incoming.accept(call, method, served[1], answer, arrived_at)
-        incoming.is_late, incoming.outcomes = is_late, served[2]
+        incoming.is_late, incoming.outcomes, incoming.dispatcher = is_late, served[2], remote
         incoming.outcomes.total += 1
         try:
             self.serve(incoming, eager)
@@ -56,11 +67,11 @@ cdef class BaseHost:
 
     cdef serve(self, BaseInvocation incoming, bint eager):
         cdef Call call = incoming.call
-        owned = self.owned.get((incoming.method.component, call.slot))
+        cdef BaseOwnedSlot owned = self.owned.get((incoming.method.component, call.slot))
         if owned is None or owned.epoch != call.epoch or owned.closing or self.held is None or not self.held():
             if self._hold_back(owned, incoming):
                 return
-        activation = (<dict?>owned.activations).get(call.key)
+        activation = owned.activations.get(call.key)
         if activation is None:
             activation = self._activate_for(owned, incoming)
         (<BaseActivation?>activation).take(incoming, eager)
@@ -89,6 +100,13 @@ cdef class BaseDispatcher:
 
     def _receive(self, list messages, double now, double offset):
         """Handle messages from the connection. ``offset`` is this clock minus the caller's; return its new value."""
+        self._host.starter.begin_series()
+        try:
+            return self.receive_all(messages, now, offset)
+        finally:
+            self._host.starter.end_series()
+
+    cdef double receive_all(self, list messages, double now, double offset) except? -1:
         cdef double late_before = now - <double>LATE_SECONDS, sent_at, arrived_at
         cdef Call call
         cdef bint is_cast
@@ -117,11 +135,26 @@ cdef class BaseDispatcher:
         return offset
 
     cdef dispatch(self, Call call, object answered, double arrived_at, bint eager, bint is_late):
-        cdef BaseInvocation incoming = self._host.admit(call, answered, arrived_at, eager, is_late)
+        remote = None if self._connection is None else self
+        cdef BaseInvocation incoming = self._host.admit(call, answered, remote, arrived_at, eager, is_late)
         if incoming is None:
             self._handle(call)
         elif not incoming.is_answered and call.id:
             self._calls[call.id] = incoming
+
+    cdef reply(self, object id, object value):
+        """Send the encoded result of a call, which is not a stream, to the connection."""
+        if self._calls:
+            self._calls.pop(id, None)
+        if not self.open:
+            return
+        try:
+            self._connection.add_reply(id, value)
+        except LimitExceeded as error:
+            self.refuse_answer(id, error)
+
+    cdef refuse_answer(self, object id, object error):
+        self._answer(encode_error(id, LimitExceeded(f"{error}. The method has run")))
 
     def _answered(self, message):
         cdef BaseInvocation incoming
@@ -138,4 +171,4 @@ cdef class BaseDispatcher:
             else:
                 self._connection.add(message, False)
         except LimitExceeded as error:
-            self._answer(encode_error(message.id, LimitExceeded(f"{error}. The method has run")))
+            self.refuse_answer(message.id, error)

@@ -8,6 +8,7 @@ cdef enum:
     # process makes the next.
     FIRST_FRAME_MESSAGES = 32
     FRAME_MESSAGES_MAX = 128
+    KEPT_FRAME_BYTES = 16384  # an idle connection does not keep the memory of a longer frame
     HEADER_BYTES = 4
     LIST_HEADER_BYTES = 5  # in MessagePack: 0xDD and the number of items
 
@@ -33,12 +34,13 @@ cdef class BaseConnection:
     cdef readonly object _loop
     cdef object received
     cdef object buffer
-    cdef list messages  # encoded, for the next frame
-    cdef Py_ssize_t size, frame_messages
+    cdef string frame  # the next one: room for its headers, and the encoded messages
+    cdef Py_ssize_t messages, frame_messages  # how many it has, and how many it takes
 
     def __init__(self, received, buffer):
         self.received, self.buffer, self._loop = received, buffer, asyncio.get_running_loop()
-        self._rest, self.messages, self.frame_messages = b"", [], FIRST_FRAME_MESSAGES
+        self._rest, self.frame_messages = b"", FIRST_FRAME_MESSAGES
+        self.frame.resize(HEADER_BYTES + LIST_HEADER_BYTES)
 
     def send(self, message, *, bint now=False):
         """Send a message together with all others of this pass of the event loop, or immediately if ``now`` is set.
@@ -57,11 +59,37 @@ cdef class BaseConnection:
         else:
             if self._paused:
                 self._check_room()
-            self.messages.append(data)
-            self.size += len(data)
-            if self.size > PART_SIZE or len(self.messages) >= self.frame_messages:
-                self.frame_messages = min(2 * self.frame_messages, FRAME_MESSAGES_MAX)
-                self.write_frame()
+            self.frame.append(<const char *>data, len(data))
+            self.count_message()
+        self.flush_soon(now)
+
+    cdef add_reply(self, object id, object value):
+        """Send ``Reply(id, value)``. The usual one is written here, which saves creating and encoding it."""
+        cdef int overflow, shift
+        cdef long number = PyLong_AsLongAndOverflow(id, &overflow)
+        cdef Py_buffer data
+        is_usual = 0 < len(value) <= PART_SIZE - 16 and 0 <= number <= 0x7FFFFFFF
+        if not is_usual or self.is_congested or self._paused or self._long_bytes:
+            return self.add(Reply(id, RAW(value), False), False)
+        PyObject_GetBuffer(value, &data, PyBUF_SIMPLE)
+        try:
+            self.frame.append(b"\x94\x03\xce", 3)  # four items: the tag, the id in four bytes, the value, and false
+            for shift in range(24, -8, -8):
+                self.frame.push_back(<char>(number >> shift))
+            self.frame.append(<const char *>data.buf, data.len)
+            self.frame.push_back(<char>0xC2)
+        finally:
+            PyBuffer_Release(&data)
+        self.count_message()
+        self.flush_soon(False)
+
+    cdef count_message(self):
+        self.messages += 1
+        if self.frame.size() > PART_SIZE or self.messages >= self.frame_messages:
+            self.frame_messages = min(2 * self.frame_messages, FRAME_MESSAGES_MAX)
+            self.write_frame()
+
+    cdef flush_soon(self, bint now):
         if self._flushing:
             return
         if now:
@@ -75,18 +103,17 @@ cdef class BaseConnection:
         self.write_frame()
 
     cdef write_frame(self):
-        cdef bytes frame = PyBytes_FromStringAndSize(NULL, HEADER_BYTES + LIST_HEADER_BYTES + self.size), data
-        cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(frame)
+        cdef uint8_t *to = <uint8_t *>self.frame.data()
         cdef int at
         to[HEADER_BYTES] = 0xDD
         for at in range(4):
-            to[at] = (LIST_HEADER_BYTES + self.size) >> 8 * at & 0xFF
-            to[HEADER_BYTES + 4 - at] = len(self.messages) >> 8 * at & 0xFF
-        to += HEADER_BYTES + LIST_HEADER_BYTES
-        for data in self.messages:
-            memcpy(to, PyBytes_AS_STRING(data), len(data))
-            to += len(data)
-        self.messages, self.size = [], 0
+            to[at] = (self.frame.size() - HEADER_BYTES) >> 8 * at & 0xFF
+            to[HEADER_BYTES + 4 - at] = self.messages >> 8 * at & 0xFF
+        frame = PyBytes_FromStringAndSize(self.frame.data(), self.frame.size())
+        self.messages = 0
+        self.frame.resize(HEADER_BYTES + LIST_HEADER_BYTES)
+        if len(frame) > KEPT_FRAME_BYTES:
+            self.frame.shrink_to_fit()
         if self._transport is not None and self.open:
             self._transport.write(frame)
 

@@ -8,6 +8,12 @@ class Refused(Exception):
         self.error = error
 
 
+cdef class BaseOutcomes:
+    """Counts the calls of one component."""
+
+    cdef public int64_t total
+
+
 cdef enum Stage:
     WAITING
     LOADING
@@ -60,7 +66,7 @@ cdef class BaseInvocation(Context):
     cdef public object headers
     cdef public object info  # set if the app has middleware
     cdef public object observers
-    cdef public object outcomes  # where its failure is counted
+    cdef public BaseOutcomes outcomes  # where its failure is counted
 
     # Of an incoming call.
     cdef readonly Call call
@@ -69,6 +75,7 @@ cdef class BaseInvocation(Context):
     cdef readonly BaseMethod method
     cdef public object send
     cdef public bint is_started  # whether the method has begun to run
+    cdef BaseDispatcher dispatcher  # set if ``send`` leads to its connection
 
     cdef Stage stage
     cdef BaseActivation activation  # from its start to its end
@@ -301,6 +308,8 @@ cdef class BaseInvocation(Context):
         """Deliver the outcome."""
         if error is not None:
             self._answer_error(error)
+        elif self.dispatcher is not None and not self.open_calls:
+            self.dispatcher.reply(self.call.id, result if type(result) is RAW else self.method.encode_result(result))
         else:
             value = result if type(result) is RAW else RAW(self.method.encode_result(result))
             self.send(Reply(self.call.id, value, self.open_calls > 0))

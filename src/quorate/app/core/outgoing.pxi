@@ -11,11 +11,13 @@ cdef class BasePeer:
     cdef public dict _calls  # by id: the future of the answer, and the deadline
     cdef public double _earliest  # no call in flight has an earlier deadline
     cdef readonly Deadlines _deadlines
+    cdef dict future_options
     cdef int64_t last_id
     cdef bint is_busy  # whether the last answers arrived together; if so, the next calls are probably made together
 
     def __init__(self, Deadlines deadlines not None):
         self._deadlines, self._calls, self._earliest = deadlines, {}, INFINITY
+        self.future_options = {"loop": deadlines.loop}
 
     def _next_id(self):
         self.last_id += 1
@@ -31,8 +33,11 @@ cdef class BasePeer:
     cdef object request(self, object message, double deadline):
         self.last_id += 1
         cdef object id = self.last_id
-        message.id = id
-        future = FUTURE(loop=self._deadlines.loop)
+        if type(message) is Call:
+            (<Call>message).id = id
+        else:
+            message.id = id
+        future = PyObject_Call(FUTURE, (), self.future_options)
         self._calls[id] = (future, deadline)
         channel = self.channel
         try:
@@ -92,6 +97,9 @@ cdef class BaseCaller:
 
     def reference(self, definition, key, slot, double timeout, idempotency_key=None):
         """Return a reference whose calls go through this caller."""
+        return self.new_reference(definition, key, slot, timeout, idempotency_key)
+
+    cdef BaseReference new_reference(self, definition, key, slot, double timeout, idempotency_key):
         cls = self.classes.get(definition)
         if cls is None:
             cls = self.classes.setdefault(definition, self._reference_class(definition))

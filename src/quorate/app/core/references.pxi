@@ -5,7 +5,6 @@ cdef enum:
 
 cdef Py_ssize_t ARGUMENTS_SIZE_MAX = VALUE_BYTES_MAX + 32_768  # the largest value and some more
 cdef double FOREVER = FOREVER_SECONDS
-cdef object HASH = hash64
 
 KEY_BYTES_MAX, ARGUMENTS_BYTES_MAX = KEY_SIZE_MAX, ARGUMENTS_SIZE_MAX
 
@@ -24,16 +23,28 @@ cdef void note_fork() noexcept:
 pthread_atfork(NULL, NULL, note_fork)
 
 
-cpdef uint64_t slot_of(key, uint64_t slots) except? 0:
+cpdef uint64_t slot_of(bytes key, uint64_t slots) except? 0:
     """Return the slot of a key among so many. Stored data depends on this function, so it must never change."""
-    return (<uint64_t>HASH(key) >> 32) * slots >> 32
+    return (xxh3_64(<const char *>key, len(key), 0) >> 32) * slots >> 32
 
 
-def find_runtime(list running not None, search):
-    """Return the runtime of an app that runs once in this process, and otherwise what ``search`` returns."""
-    if len(running) == 1 and <int>(only := running[0]).process == process:
-        return only.runtime
-    return search()
+@cython.final
+cdef class RuntimeFinder:
+    """Returns the runtime of an app that runs once in this process, and otherwise what ``search`` returns."""
+
+    cdef list running
+    cdef object search
+
+    def __init__(self, list running not None, search):
+        self.running, self.search = running, search
+
+    def __call__(self):
+        return self.find()
+
+    cdef object find(self):
+        if len(self.running) == 1 and <int>(only := self.running[0]).process == process:
+            return only.runtime
+        return self.search()
 
 
 cdef class BaseMethod:
@@ -91,12 +102,20 @@ cdef class BaseDefinition:
         if context is not None and context.runtime.extensions is self._app_extensions:
             runtime = context.runtime
         else:
-            runtime = self.app.runtime()
-        if type(timeout) is int and 0 <= timeout <= 86_400:
-            timeout = <double>timeout
-        elif type(timeout) is not float or not 0.0 <= <double>timeout < FOREVER:
-            timeout = to_seconds(timeout, "timeout", may_be_infinite=True)
-        return runtime.reference(self, data, slot, timeout, idempotency_key)
+            finder = self.app.runtime
+            runtime = (<RuntimeFinder>finder).find() if type(finder) is RuntimeFinder else finder()
+        cdef double seconds = -1.0
+        cdef int overflow
+        if type(timeout) is float:
+            seconds = timeout
+        elif type(timeout) is int:
+            seconds = PyLong_AsLongAndOverflow(timeout, &overflow)
+        if not 0.0 <= seconds < FOREVER:
+            seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
+        create = runtime.reference
+        if PyCFunction_Check(create) and isinstance(caller := <object>PyCFunction_GET_SELF(create), BaseCaller):
+            return (<BaseCaller>caller).new_reference(self, data, slot, seconds, idempotency_key)
+        return create(self, data, slot, seconds, idempotency_key)
 
 
 cdef class BaseReference:

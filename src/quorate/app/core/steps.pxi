@@ -29,12 +29,16 @@ cdef extern from *:
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
     bint PyCoro_CheckExact(object value)
     bint PyCFunction_Check(object value)
+    PyObject *PyCFunction_GET_SELF(object function)
     void quorate_set_send(PyTypeObject *type, sendfunc send)
+
+
+cdef dict TIME = vars(time)
 
 
 cdef double read_clock() except? -1:
     """Return ``time.monotonic()``. A test may have replaced that function, and the event loop follows it."""
-    clock = time.monotonic
+    clock = TIME["monotonic"]
     return monotonic() if PyCFunction_Check(clock) else clock()
 
 

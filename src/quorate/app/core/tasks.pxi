@@ -69,9 +69,24 @@ cdef class Starter:
     cdef readonly object task  # of the spare
     cdef Spare spare
     cdef object loop, variables
+    cdef object entered  # the task that asyncio takes for the current one, or None
+    cdef bint is_series
 
     def __init__(self, loop, variables):
         self.loop, self.variables = loop, variables
+
+    cdef void begin_series(self) noexcept:
+        """Let the spare stay the current task between starts, until ``end_series``."""
+        self.is_series = True
+
+    cdef end_series(self):
+        self.is_series = False
+        self.leave()
+
+    cdef leave(self):
+        if self.entered is not None:
+            task, self.entered = self.entered, None
+            LEAVE_TASK(self.loop, task)
 
     cdef object start(self, BaseInvocation invocation):
         """Return the task of the invocation, or None if it has ended in its first step. No task may be running."""
@@ -82,19 +97,24 @@ cdef class Starter:
             spare.idle = self.loop.create_future()
             self.task = self.variables.copy().run(asyncio.Task, spare, loop=self.loop, name="quorate.app invocation")
         task, variables, spare.invocation = self.task, PyContext_Copy(self.variables), invocation
+        if self.entered is not task:
+            self.leave()
+            ENTER_TASK(self.loop, task)
+            self.entered = task
         cdef Py_ssize_t references = Py_REFCNT(task)
-        ENTER_TASK(self.loop, task)
         try:
             PyContext_Enter(variables)
             try:
                 awaited = invocation.step(None, None)
             finally:
                 PyContext_Exit(variables)
+            is_kept = Py_REFCNT(task) != references
         finally:
-            LEAVE_TASK(self.loop, task)
+            if not self.is_series:
+                self.leave()
         if invocation.awaiting is None:
             spare.invocation = None
-            if Py_REFCNT(task) != references:  # the code has kept its task, and might cancel it later
+            if is_kept:  # the code has kept its task, and might cancel it later
                 spare.idle.cancel()
             return None
         spare.variables, spare.first, spare.has_first = variables, awaited, True

@@ -92,7 +92,7 @@ class Host(BaseHost):
             for name, definition in definitions.items()
             for method in definition.methods.values()
         }
-        super().__init__(methods, Incoming)
+        super().__init__(methods, Incoming, facilities.tasks.starter)
         self._slot_listeners: list[Callable[[SlotId], None]] = []
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""

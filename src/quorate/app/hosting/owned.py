@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any, final
 
+from quorate.app.core._core import BaseOwnedSlot
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.slots import Slot, SlotId
 from quorate.app.state.key import KeyState, SlotState, Storage
@@ -16,22 +17,10 @@ __all__ = ["OwnedSlot"]
 
 
 @final
-class OwnedSlot:
+class OwnedSlot(BaseOwnedSlot):
     """One ownership of a slot. If the worker claims the slot again, that is another object with another epoch."""
 
-    __slots__ = (
-        "activations",
-        "closing",
-        "definition",
-        "epoch",
-        "is_adopted",
-        "is_moving",
-        "nested_from",
-        "running_jobs",
-        "since",
-        "slot_id",
-        "state",
-    )
+    __slots__ = ("definition", "is_adopted", "is_moving", "nested_from", "running_jobs", "since", "slot_id", "state")
 
     def __init__(
         self,

@@ -14,6 +14,7 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core._core import BaseOutcomes
 from quorate.app.hosting import verdict
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
@@ -28,16 +29,16 @@ ERROR_MAX: Final = 300
 
 
 @final
-class Outcomes:
+class Outcomes(BaseOutcomes):
     """Counts the calls of one component and those that fail, including calls that never start.
 
     A call is added to ``total`` when it arrives, so that one that succeeds costs nothing more.
     """
 
-    __slots__ = ("_error", "_marks", "failed", "total")
+    __slots__ = ("_error", "_marks", "failed")
 
     def __init__(self) -> None:
-        self.total = self.failed = 0
+        self.failed = 0
         self._error = ""
         self._marks = deque([(time.monotonic(), 0, 0)])
         """Both numbers at earlier times."""
