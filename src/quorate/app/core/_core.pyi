@@ -263,7 +263,8 @@ class BaseKeyState:
 @disjoint_base
 class BaseClusterStore:
     _requests: deque[_Request]
-    _transactions: set[asyncio.Future[None]]
+    _transactions: dict[asyncio.Future[None], int]
+    _loop: asyncio.AbstractEventLoop
     _is_flush_due: bool
     _is_busy: bool
     def __init__(self, core: Any) -> None: ...

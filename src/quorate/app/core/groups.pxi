@@ -9,13 +9,14 @@ cdef class BaseClusterStore:
     """Collects commits into groups. A request is a tuple of a commit, its timeout, and its key or a future."""
 
     cdef readonly object _requests
-    cdef readonly set _transactions  # in flight
+    cdef readonly dict _transactions  # in flight, with the number of commits in each
     cdef public bint _is_flush_due
     cdef public bint _is_busy  # whether the last commits came together; if so, the next ones probably do too
-    cdef object loop, core
+    cdef readonly object _loop
+    cdef object core
 
     def __init__(self, core):
-        self.core, self.loop, self._requests, self._transactions = core, asyncio.get_running_loop(), deque(), set()
+        self.core, self._loop, self._requests, self._transactions = core, asyncio.get_running_loop(), deque(), {}
 
     def _timeout(self):
         return self.timeout()
@@ -30,7 +31,7 @@ cdef class BaseClusterStore:
 
     def commit(self, Commit commit not None):
         """See :class:`StateStore`."""
-        future = FUTURE(loop=self.loop)
+        future = FUTURE(loop=self._loop)
         self.add(commit, future, False)
         return future
 
@@ -41,7 +42,7 @@ cdef class BaseClusterStore:
             return
         if self._transactions or self._is_busy:
             self._is_flush_due = True
-            self.loop.call_soon(self._flush)
+            self._loop.call_soon(self._flush)
         else:  # a single commit does not wait for others
             self._flush()
 
@@ -95,11 +96,11 @@ cdef class BaseClusterStore:
                 elif not waiter.done():
                     waiter.set_result(version)
             except Exception as error:  # the other keys must still learn of their commits
-                self.loop.call_exception_handler({"message": "the end of a commit has raised", "exception": error})
+                self._loop.call_exception_handler({"message": "the end of a commit has raised", "exception": error})
 
     def _refuse(self, request, error):
         waiter = request[2]
         if isinstance(waiter, BaseKeyState):
-            self.loop.call_soon(waiter._receive_error, error)  # the key may still be handing the commit over
+            self._loop.call_soon(waiter._receive_error, error)  # the key may still be handing the commit over
         elif not waiter.done():
             waiter.set_exception(error)

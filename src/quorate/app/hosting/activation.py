@@ -217,11 +217,11 @@ class Activation(KeyQueue):
         self.state.attempted_writes += 1
         await self.state.set_reminder(reminders.encode_name(name), None)
 
-    async def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> Awaitable[None]:
         """See :meth:`Component.send`."""
         self.state.attempted_writes += 1
         now = self.facilities.runtime.clock.now()
-        await self.state.send(outbox.new_message(self.owned.definition, method, arguments, named, now))
+        return self.state.send(outbox.new_message(self.owned.definition, method, arguments, named, now))
 
     # Ending
 

@@ -147,6 +147,8 @@ class Courier:
                 continue
             if entry.due:
                 self.agenda.add(chore, entry.due)
+            elif chore in self._running:
+                self._running[chore] = True
             else:
                 self.take(chore, receiver_of(entry) if entry.kind == "message" else None)
             previous = chore

@@ -31,6 +31,9 @@ MESSAGE_SECONDS: Final = 30.0
 """The time limit of a message whose method has none."""
 ANSWER_SECONDS: Final = 2.0
 """A message starts only while its sender waits this much longer than it may run, or a timeout would not be counted."""
+NO_RECEIPT: Final = Receipt(0)
+
+_decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 
 
 @final
@@ -41,13 +44,18 @@ class Delivery(Incoming):
     ``state/receipts.py`` has the rules for a pair whose receipt may have been released.
     """
 
+    __slots__ = (
+        "_deadlines", "_is_alone", "_is_skipped", "_last", "_pair", "_releases", "_sequence", "_trials",
+        "_turn_holders",
+    )  # fmt: skip
+
     limit: float
 
     def __init__(
         self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float, trials: Trials,
         deadlines: Deadlines,
     ) -> None:  # fmt: skip
-        super().__init__(call, method, line, send, arrived_at)
+        self._accept(call, method, line, send, arrived_at)
         self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
         self.limit = method.timeout or MESSAGE_SECONDS
         self.start_by = arrived_at + max(call.seconds - self.limit - ANSWER_SECONDS, call.seconds / 10)
@@ -55,7 +63,7 @@ class Delivery(Incoming):
         self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
         self._trials = trials
         self._deadlines = deadlines
-        self._last = Receipt(0)
+        self._last = NO_RECEIPT
         self._releases = 0
         self._is_alone = False
         self._turn_holders = 0
@@ -64,7 +72,8 @@ class Delivery(Incoming):
     def _clean_up(self, state: StateView, has_failed: bool) -> Awaitable[None] | None:
         if has_failed and self._is_alone and self._trials.is_alive():  # the worker has survived the attempt
             return self._remove_mark(state.key)
-        self._release_turn()
+        if self._turn_holders:
+            self._release_turn()
         return None
 
     async def _remove_mark(self, key: KeyState) -> None:
@@ -86,16 +95,26 @@ class Delivery(Incoming):
             error = CallFailed(str(error), type="TooLarge", text=str(error))
         elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
             error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
-        if self.task is not None:  # code that ignores its interruption must not hold up other suspects
+        if self._turn_holders:
+            if self.task is not None:  # code that ignores its interruption must not hold up other suspects
+                self._release_turn()
             self._release_turn()
-        self._release_turn()
-        super().answer(result, error)
+        Incoming.answer(self, result, error)
 
-    async def _find_earlier(self, state: StateView) -> bool | None:
+    def _find_earlier(self, state: StateView) -> Awaitable[bool | None] | None:
         self._releases = state.key.releases
+        entry = state.key.in_memory("received", self._pair)
+        if entry is not None and entry.value is not None and not self.extra.inherited:
+            last = _decode_receipt(entry.value)
+            if (self.extra.after or 1) <= last.sequence < self._sequence and not last.is_skipped:  # simply the next one
+                self._last = last
+                return None
+        return self._check_receipt(state)
+
+    async def _check_receipt(self, state: StateView) -> bool | None:
         entry = await state.key.get("received", self._pair)
         if entry is not None and entry.value is not None:
-            self._last = msgspec.msgpack.decode(entry.value, type=Receipt)
+            self._last = _decode_receipt(entry.value)
         last = self._last
         if self._sequence <= last.sequence:
             return last.is_skipped and self._sequence == last.sequence
@@ -152,7 +171,7 @@ class Delivery(Incoming):
             changes.add(sweep_of(key, self._pair))
 
     def _run_method(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
-        return resolve(None) if self._is_skipped else super()._run_method(component, state)
+        return resolve(None) if self._is_skipped else Incoming._run_method(self, component, state)
 
     def _encode(self, result: Any) -> bytes:
         return msgspec.msgpack.encode(self._is_skipped)

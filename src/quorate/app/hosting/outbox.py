@@ -23,9 +23,8 @@ from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Preve
 from quorate.app.hosting.delivery import MESSAGE_SECONDS
 from quorate.app.hosting.problems import Problems
 from quorate.app.model.definition import Definition, describe
-from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry, backoff
-from quorate.app.model.slots import Claim, place_of
+from quorate.app.model.slots import Claim, Slot, place_of
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
@@ -53,8 +52,21 @@ WAIT_SECONDS: Final = 30.0
 BATCH_MESSAGES: Final = 64
 BATCH_BYTES: Final = 1 << 20
 ERROR_MAX: Final = 500
+ID_BYTES: Final = 12
 
 _decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
+_decode_is_skipped: Final = msgspec.msgpack.Decoder(bool).decode
+_unused_ids: Final[list[str]] = []
+os.register_at_fork(after_in_child=_unused_ids.clear)
+
+
+def _new_id() -> str:
+    """Return a random id. Many are drawn at a time, because each draw is a system call."""
+    try:
+        return _unused_ids.pop()
+    except IndexError:
+        _unused_ids.extend(os.urandom(256 * ID_BYTES).hex(" ", ID_BYTES).split())
+        return _new_id()
 
 
 def new_message(
@@ -74,7 +86,7 @@ def new_message(
         raise InvalidArgument(f"a message to {reference!r} takes effect once anyway: remove idempotency_key=")
     data = method.encode_message(arguments, named)  # the sender can still undo its part
     return StoredMessage(
-        os.urandom(12).hex(), method.component, reference.key, place_of(reference.slot), method.name, data, now,
+        _new_id(), method.component, reference.key, place_of(reference.slot), method.name, data, now,
         sender.extensions.outgoing_headers(), signature=method.signature,
     )  # fmt: skip
 
@@ -157,11 +169,8 @@ class Outbox:
         owner = self._find_owner(receiver, messages[0].method)
         if isinstance(owner, Absent):
             return owner
-        calls = self._prepare(receiver, owner, entries, messages, chore.owned.since, now)
-        if storage.formats.releases_receipts:
-            for call in calls:
-                assert call.extra is not None, "it has the name of the message"
-                call.extra.sender = (state.address.component, state.address.slot, state.address.key)
+        sender = (*chore.owned.slot_id, chore.key) if storage.formats.releases_receipts else None
+        calls = self._prepare(sender, receiver, owner, entries, messages, chore.owned.since, now)
         try:
             outcomes = await self._caller.send_once(owner, calls)
         except QuorateError as error:
@@ -173,10 +182,10 @@ class Outbox:
                 verdict = self._judge(state, changes, entry, message, outcome, owner)
                 break
             changes.remove_message(entry.name)
-            if msgspec.msgpack.decode(outcome, type=bool):  # the receiver has skipped it, and refuses those behind it
+            if _decode_is_skipped(outcome):  # the receiver has skipped it, and refuses those behind it
                 changes.add(Entry("failed", entry.name, entry.value))
-                sender, target = chore.owned.definition, f"{message.component}.{message.method}"
-                self._problems.count("set aside", sender, state.shown, target, message.error)
+                target = f"{message.component}.{message.method}"
+                self._problems.count("set aside", chore.owned.definition, state.shown, target, message.error)
                 verdict = Done(True)
                 await state.load()
                 while state.latest.is_erasing:  # which would delete this one too
@@ -187,8 +196,8 @@ class Outbox:
         return verdict
 
     def _prepare(
-        self, receiver: Address, owner: Claim, entries: list[Entry], messages: list[StoredMessage], since: float,
-        now: float,
+        self, sender: tuple[str, Slot, bytes] | None, receiver: Address, owner: Claim, entries: list[Entry],
+        messages: list[StoredMessage], since: float, now: float,
     ) -> list[Call]:  # fmt: skip
         """Return the calls for those of the first messages that can travel together."""
         definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
@@ -201,18 +210,19 @@ class Outbox:
             size += len(message.arguments)
             if method is None or (calls and not (keeps_order and size <= BATCH_BYTES and not message.failures)):
                 break
-            definition.extensions.late("message", definition.name, now - message.sent_at)
-            attempts = _policy(method).attempts
+            if definition.extensions.observers:
+                definition.extensions.late("message", definition.name, now - message.sent_at)
+            attempts = (method.retry or RETRY).attempts
             skip = attempts is not None and message.failures >= attempts
-            extra = Extra(message.headers, method.retention, b"", entry.name, skip, after)
+            extra = Extra(message.headers, method.retention, b"", entry.name, skip, after, sender=sender)
             if message.sent_at < since or message.sent_at <= lost_at:
                 extras.append(extra)
             seconds = (method.timeout or MESSAGE_SECONDS) + WAIT_SECONDS
-            key = (message.id, 0, 0)
-            calls.append(
-                Call(0, method.path, message.key, receiver.slot, 0, seconds, message.arguments, (), key, extra)
-            )
-            calls[-1].signature = message.signature
+            call = Call(
+                0, method.path, message.key, receiver.slot, 0, seconds, message.arguments, (), (message.id, 0, 0),
+                extra, 0.0, 0, message.signature,
+            )  # fmt: skip
+            calls.append(call)
             after = sequence_of(entry.name)
             if message.failures:  # it will probably fail again, and the others would be sent in vain
                 break
@@ -237,15 +247,12 @@ class Outbox:
             return Prevented(
                 error, owner if isinstance(error, (Indeterminate, Moved, Overloaded, Unreachable)) else None
             )
-        policy, failures = _policy(self._definitions[message.component].methods[message.method]), message.failures + 1
+        policy = self._definitions[message.component].methods[message.method].retry or RETRY
+        failures = message.failures + 1
         retry_at = now if failures == policy.attempts else now + backoff(failures, policy.pause, policy.pause_max)
         changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))
         kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
         return Failed(f"{message.method}(): {kind}: {text}", failures, retry_at)
-
-
-def _policy(method: Method) -> Retry:
-    return method.retry or RETRY
 
 
 def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:

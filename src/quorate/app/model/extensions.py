@@ -131,7 +131,10 @@ class Extensions:
 
     def outgoing_headers(self) -> dict[str, str] | None:
         """Return the headers for a call or message of the current context."""
-        headers = dict(current_headers.get() or ())
+        inherited = current_headers.get()
+        if not (inherited or self.injectors):
+            return None
+        headers = dict(inherited or ())
         for observer in self.injectors:
             observer.inject(headers)
         return headers or None

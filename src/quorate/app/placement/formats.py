@@ -65,6 +65,12 @@ class FormatGuard:
         """Whether receipts are released. That is never undone."""
         return self._table.receipts == RELEASED
 
+    @property
+    def is_ready_for_messages(self) -> bool:
+        """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
+        table = self._table
+        return table.receipts != NEW_APP and self._checked_changes.get(FORMAT) == table.placement_changes
+
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot, which a migration may have changed."""
         declaration = self._table.declarations.get(address.component)

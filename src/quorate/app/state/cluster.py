@@ -55,6 +55,11 @@ SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The most transactions in flight. Further commits wait, and share the next one."""
+BUSY_COMMITS: Final = 16
+FULL_COMMITS: Final = 32
+LINGER_SECONDS: Final = 0.002
+"""A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
+ones wait until those have ended, until they are FULL_COMMITS, or for this long."""
 
 _TIME: Final = struct.Struct(">d")
 
@@ -71,6 +76,8 @@ class ClusterStore(BaseClusterStore):
     def __init__(self, client: Client) -> None:
         super().__init__(client._core)
         self._client = client
+        self._commits_in_flight = 0
+        self._linger: asyncio.TimerHandle | None = None
         self._operations_max = client.capabilities.transaction_operations
         self.entries_max = self._operations_max - 2  # the claim and the head
         self.value_max = client.capabilities.value_max - _TIME.size
@@ -218,15 +225,28 @@ class ClusterStore(BaseClusterStore):
         if self._requests:
             self._is_busy = len(self._requests) > 1
         while self._requests and len(self._transactions) < TRANSACTIONS_MAX:
+            if len(self._requests) < FULL_COMMITS and self._commits_in_flight >= BUSY_COMMITS:
+                self._linger = self._linger or self._loop.call_later(LINGER_SECONDS, self._end_linger)
+                return
             self._start(self._next_group(self._operations_max))
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def _end_linger(self) -> None:
+        self._linger = None
+        if self._requests and len(self._transactions) < TRANSACTIONS_MAX:
+            self._start(self._next_group(self._operations_max))
+        self._flush()
 
     def _start(self, group: list[_Request]) -> None:
         transaction = self._client._runner.start(self._write(group))
-        self._transactions.add(transaction)
+        self._transactions[transaction] = len(group)
+        self._commits_in_flight += len(group)
         transaction.add_done_callback(self._ended)
 
     def _ended(self, transaction: asyncio.Future[None]) -> None:
-        self._transactions.discard(transaction)
+        self._commits_in_flight -= self._transactions.pop(transaction)
         self._flush()
 
     def _write(self, group: list[_Request]) -> Flow[None]:

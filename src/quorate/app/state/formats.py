@@ -20,6 +20,10 @@ class Formats(Protocol):
     def releases_receipts(self) -> bool:
         """Whether messages name their senders, and receipts are deleted."""
 
+    @property
+    def is_ready_for_messages(self) -> bool:
+        """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
+
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot."""
 
@@ -30,4 +34,4 @@ class Formats(Protocol):
         """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
 
     async def prepare_message(self) -> None:
-        """Decide whether a new app releases receipts. This precedes each message."""
+        """Decide whether a new app releases receipts. This precedes its first message."""

@@ -224,13 +224,17 @@ class KeyState(BaseKeyState):
         await self.load()
         if kind == "failed" and self.latest.is_erasing:
             return None
-        for batch in reversed(self.queue) if pending else ():
-            entry = batch.entries.get((kind, name))
-            if entry is not None:
-                return None if entry.value is None else entry
-        if self._cache and (kind, name) in self._cache:
-            return self._cache[kind, name]
+        if (entry := self.in_memory(kind, name, pending=pending)) is not None:
+            return None if entry.value is None else entry
         return await self.slot.storage.read(self.slot.storage.store.get(self.address, kind, name))
+
+    def in_memory(self, kind: Kind, name: bytes, *, pending: bool = True) -> Entry | None:
+        """Return an entry of the loaded key, or its pending deletion. None means that only the store can tell."""
+        if pending and self.queue:
+            for batch in reversed(self.queue):
+                if (entry := batch.entries.get((kind, name))) is not None:
+                    return entry
+        return self._cache.get((kind, name)) if self._cache else None
 
     async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """Return committed entries; see :meth:`StateStore.scan`."""

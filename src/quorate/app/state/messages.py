@@ -6,6 +6,7 @@ so the messages of a pair are sorted in the order in which they were sent.
 
 from __future__ import annotations
 
+import functools
 from typing import Final
 
 import msgspec
@@ -18,8 +19,10 @@ __all__ = ["PAIR_BYTES", "Receipt", "StoredMessage", "message_name", "sequence_o
 
 PAIR_BYTES: Final = 32
 
+_encode: Final = msgspec.msgpack.Encoder().encode
 
-class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
+
+class StoredMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A call that waits in an outbox. ``place`` names a daemon; the slot of any other receiver follows from its key."""
 
     id: str
@@ -40,10 +43,10 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True):
     def encode(self) -> bytes:
         """Return the stored form. The last two fields are left out if they are not set."""
         is_extended = self.is_overtaken or self.signature
-        return msgspec.msgpack.encode(self if is_extended else msgspec.structs.astuple(self)[:-2])
+        return _encode(self if is_extended else msgspec.structs.astuple(self)[:-2])
 
 
-class Receipt(msgspec.Struct, array_like=True, frozen=True):
+class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The last message of a pair that its receiver has handled, or has skipped because the sender set it aside."""
 
     sequence: int
@@ -56,7 +59,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 
     def encode(self) -> bytes:
         """Return the stored form, without the last fields if they are not set."""
-        return msgspec.msgpack.encode(msgspec.structs.astuple(self)[: 5 if self.sender else 4 if self.epoch else 2])
+        return _encode(self if self.sender else msgspec.structs.astuple(self)[: 4 if self.epoch else 2])
 
 
 def message_name(sender: Address, message: StoredMessage, sequence: int, series: int = 0) -> bytes:
@@ -64,9 +67,13 @@ def message_name(sender: Address, message: StoredMessage, sequence: int, series:
 
     A key that has forgotten its sequence number begins another ``series``, so its earlier receipts do not apply.
     """
-    parts = (sender.component, sender.key, place_of(sender.slot), message.component, message.key, message.place)
-    pair = fingerprint(*parts, series) if series else fingerprint(*parts)
-    return f"{pair}{sequence:016x}".encode()
+    return b"%b%016x" % (_pair(sender, message.component, message.key, message.place, series), sequence)
+
+
+@functools.lru_cache(maxsize=1024)
+def _pair(sender: Address, component: str, key: bytes, place: str, series: int) -> bytes:
+    parts = (sender.component, sender.key, place_of(sender.slot), component, key, place)
+    return (fingerprint(*parts, series) if series else fingerprint(*parts)).encode()
 
 
 def sequence_of(name: bytes) -> int:

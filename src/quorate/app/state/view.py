@@ -188,17 +188,19 @@ class StateView(BaseStateView, State):
 
     async def send(self, message: StoredMessage) -> None:
         """Add a message to the outbox. Raises Overloaded if it is full."""
-        await self.prepare("self.send()", is_message=True)
+        key = self.key
+        if not (key.is_loaded and key.slot.storage.formats.is_ready_for_messages):
+            await self.prepare("self.send()", is_message=True)
         changes = self.edit()
-        context, waiting = current.get(), self.key.latest.unsent + len(changes.messages)
-        is_handler = context is not None and context.call_id is not None and context.call_id.is_for_message
-        if waiting >= (HANDLER_OUTBOX_MAX if is_handler else OUTBOX_MAX):
+        waiting = key.latest.unsent + len(changes.messages)
+        if waiting >= OUTBOX_MAX and (waiting >= HANDLER_OUTBOX_MAX or not _is_handling_message()):
             raise Overloaded(
-                f"the outbox of {self.key.shown} is full: {waiting} messages wait; try again later, and see "
+                f"the outbox of {key.shown} is full: {waiting} messages wait; try again later, and see "
                 "`quorate app status` for receivers that fail"
             )
         changes.messages.append(message)
-        await self.save(changes)
+        if changes is not self._changes:
+            await self.save(changes)
 
     # Reading in the current context
 
@@ -291,3 +293,8 @@ class StateView(BaseStateView, State):
             await self.pending.wait()
         if self.refusal is not None:
             raise self.key.discarded()
+
+
+def _is_handling_message() -> bool:
+    context = current.get()
+    return context is not None and context.call_id is not None and context.call_id.is_for_message
