@@ -64,7 +64,7 @@ def test_reference_kept_after_the_end_is_refused_and_opens_nothing(is_worker: bo
             before = open_files()
             for name, call in CALLS.items():
                 with pytest.raises(
-                    ConfigError, match=r"the app ended .* any more: .*`async with app.connect"
+                    ConfigError, match=r"the app ended is no longer running .*`async with app.connect"
                 ) as caught:
                     await call(cart, running)
                 assert str(caught.value).startswith("Cart 'anna': ") or name == "broadcast"
@@ -85,9 +85,9 @@ def test_reference_kept_after_its_event_loop_is_refused() -> None:
         await kept[0].add()
 
     asyncio.run(keep())
-    with pytest.raises(ConfigError, match="any more"):
+    with pytest.raises(ConfigError, match="is no longer running"):
         asyncio.run(call())
-    with pytest.raises(ConfigError, match="any more"):
+    with pytest.raises(ConfigError, match="is no longer running"):
         asyncio.run(asyncio.wait_for(asyncio.to_thread(asyncio.run, call()), 60))
 
 

@@ -18,7 +18,7 @@ Each layer uses only those below it::
 
     application, running, sync     put the parts together
     metrics, tracing, checkup      observe a worker
-    admin/       what the command line asks and does
+    admin/       the queries and operations behind the command line
     workflows/   runs, their journal and its replay (start with driver.py)
     jobs/        schedules and their component
     hosting/     owned slots, activations, waiting and failing calls, reminders, the outbox

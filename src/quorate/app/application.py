@@ -143,11 +143,12 @@ class App:
         * ``slots``: a few times the highest number of workers that you expect. Only ``quorate app migrate`` changes it.
         * ``passivate``: seconds after which an idle key is deactivated.
         * ``state``: "store" keeps ``self.state`` in the app's store, and "memory" in the worker; "own" has none.
-        * ``max_active``: how many keys one worker keeps active. Beyond it, the keys that are idle for longest are
+        * ``max_active``: how many keys one worker keeps active. Beyond it, the least recently used keys are
           deactivated.
         * ``where``: labels that a worker needs to own slots.
-        * ``pipeline``: the next idempotent call of a key starts while the previous commit is under way, and commits are
-          merged. Replies and nested calls wait until what they saw is durable; effects outside Quorate cannot.
+        * ``pipeline``: the next idempotent call of a key starts while the previous commit is in flight, and commits are
+          merged. Replies and nested calls wait until the state that they read is durable; side effects outside Quorate
+          do not wait.
         * ``expire``: a key that has not been written for this long is erased, at most a day later.
         """
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
@@ -221,7 +222,7 @@ class App:
         return find_runs(workflow, status)
 
     def error(self, cls: E, /) -> E:
-        """Declare an exception that reaches callers as itself, with its attributes. Workers do not log it."""
+        """Declare an exception that callers receive with its own class and attributes. Workers do not log it."""
         self.extensions.exceptions.declare(cls)
         return cls
 
@@ -300,11 +301,11 @@ class App:
     ) -> Callable[[F], F]:
         """Declare a job that runs by a cron expression. Each due time runs once in the whole cluster.
 
-        The function takes its :class:`~quorate.app.Run` and resources, or fewer parameters.
+        The function may take its :class:`~quorate.app.Run` and resources as parameters.
 
         * ``missed``: due times at which no worker ran. "once" runs the last of them, "all" runs each, "skip" none.
         * ``overlap``: what happens to a run that is due while the previous one is active: "skip", "queue" or "allow".
-        * ``retry``: how often a run is repeated under the same id after it raised or its worker stopped.
+        * ``retry``: how many times a run is retried under the same id after it raised or its worker stopped.
         * ``jitter``: start up to this many seconds late, so that jobs do not all start at the same time.
         """
         return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
@@ -322,7 +323,7 @@ class App:
         return decorate
 
     async def trigger(self, job: str) -> str:
-        """Run a job now, in addition to its due times. Returns the id of the run."""
+        """Run a job now, in addition to its schedule. Returns the id of the run."""
         return await self._control(job).trigger(job)
 
     async def record(self, job: str) -> Record:
@@ -367,7 +368,7 @@ class App:
         return [running.vitals for running in self._running if running.vitals is not None]
 
     def statistics(self) -> CallStatistics:
-        """Return the numbers behind the metrics. They are counted from the first call of this method."""
+        """Return the statistics that the metrics export. Counting starts at the first call of this method."""
         self.extensions.add_observer(self._statistics)
         return self._statistics
 
@@ -431,7 +432,7 @@ class App:
         return await self.running.broadcast(topic, value)
 
     def keys(self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
-        """Return the keys that have a value or map items, by their bytes: ``async for key in app.keys(Order)``.
+        """Return the keys that have a value or map items, in byte order: ``async for key in app.keys(Order)``.
 
         No key is activated. A ``prefix`` needs keys of type str or bytes. Raises InvalidArgument.
         """
@@ -446,10 +447,10 @@ class App:
 
     @property
     def running(self) -> Running:
-        """The app as it runs in this process. Raises ConfigError if it does not run here."""
+        """The running instance of the app in this process. Raises ConfigError if there is none."""
         if not self._running:
             raise ConfigError(
-                f"the app {self.name} does not run in this process: call components inside `async with app.run(...)` "
+                f"the app {self.name} is not running in this process: call components inside `async with app.run(...)` "
                 "or `async with app.connect(...)`"
             )
         running = self._running[-1] if len(self._running) == 1 else self._nearest()

@@ -1,4 +1,4 @@
-"""What a worker checks in the background: ``health()`` of its components, and components that nobody declares."""
+"""A worker's background checks: ``health()`` of its components, and stored components that no worker declares."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["watch_declarations", "watch_health"]
 PAUSE_SECONDS: Final = 5.0
 BATCH_KEYS: Final = 100
 BATCH_SECONDS: Final = 0.1
-"""A worker may have a hundred thousand active keys, and their calls come first."""
+"""Checks run in batches, because a worker may have a hundred thousand active keys, whose calls take priority."""
 
 _log = logging.getLogger("quorate.app")
 

@@ -35,7 +35,7 @@ MULTIPROCESS: Final = "PROMETHEUS_MULTIPROC_DIR"
 SHARE_SECONDS: Final = 2.0
 """How often a worker writes its metrics for the other processes, in the multiprocess mode."""
 SHARED_SECONDS_MAX: Final = 30.0
-"""An older file is that of a worker that has died."""
+"""A file older than this belongs to a dead worker."""
 
 BUCKETS: Final = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 600.0,
@@ -47,7 +47,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class Histogram:
-    """Durations. ``counts`` has a number for each of the buckets, and a last one for all that took longer."""
+    """A histogram of durations. ``counts`` has one entry per bucket, and a last one for longer durations."""
 
     __slots__ = ("counts", "total")
 
@@ -63,7 +63,7 @@ class Histogram:
 
 @final
 class CallStatistics(Observer):
-    """What the workers of one app in this process have done."""
+    """Counters and histograms for the workers of one app in this process."""
 
     def __init__(self) -> None:
         self.calls: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
@@ -115,7 +115,7 @@ class Collector:
         self._folder = folder
 
     def collect(self) -> Iterable[Any]:
-        """Return the families of metrics."""
+        """Return the metric families."""
         sources = list(self.sources.values())
         if self._folder is None:
             return _collect(sources)
@@ -193,7 +193,7 @@ def _collect_statistics(sources: list[Source]) -> Iterator[Any]:
 
 
 def _collect_health(sources: list[Source]) -> Iterator[Any]:
-    """Yield the verdict and its facts. A fact that is not known has no series."""
+    """Yield the health status and the measurements behind it. An unknown measurement has no series."""
     from prometheus_client.core import GaugeMetricFamily
 
     def gauge(name: str, text: str, *labels: str) -> Any:
@@ -211,7 +211,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         snapshots = [vitals.scrape() for vitals in workers()]
         if not snapshots:
             continue
-        # A process with several workers of one app shows the one that is worst off.
+        # A process with several workers of one app reports the least healthy one.
         snapshot = min(filter(None, snapshots), key=lambda one: STATUSES.index(one.verdict.status), default=None)
         info.add_metric((app, version), 1)
         for status in STATUSES:
@@ -255,7 +255,7 @@ def _measure(hosts: Iterable[Host]) -> tuple[Counter[str], Counter[str], Counter
 
 
 def merge_processes(texts: Mapping[str, str]) -> list[Any]:
-    """Return the families in the scrapes of processes, with the label ``process``. A sum would drop at each restart."""
+    """Merge the metrics of several processes under the label ``process``. A sum would drop at each restart."""
     from prometheus_client.parser import text_string_to_metric_families
 
     families: dict[str, Any] = {}
@@ -271,7 +271,7 @@ def merge_processes(texts: Mapping[str, str]) -> list[Any]:
 async def share_metrics(app: str) -> None:
     """In the multiprocess mode, keep this worker's metrics in a file for the process that is scraped. Never returns.
 
-    The files of prometheus-client cannot hold them: they would keep the last verdict of a dead worker forever.
+    The files of prometheus-client cannot hold them: they would keep the last health status of a dead worker forever.
     """
     path, has_warned = None, False
     try:
@@ -307,7 +307,7 @@ def _write_shared(path: Path, source: Source) -> None:
 
 
 def _read_shared(folder: Path) -> Iterator[tuple[str, str]]:
-    """Yield the id and the metrics of each process, and delete the files of those that have died."""
+    """Yield the id and the metrics of each process, and delete the files of dead processes."""
     for path in folder.glob("*"):
         with contextlib.suppress(OSError):  # its worker has just stopped
             if time.time() - path.stat().st_mtime > SHARED_SECONDS_MAX:

@@ -1,4 +1,4 @@
-"""A running app: its connection to the cluster, its worker if it has one, and the calls of its code."""
+"""A running app: its connection to the cluster, its worker if it has one, and its outgoing calls."""
 
 from __future__ import annotations
 
@@ -69,11 +69,11 @@ __all__ = ["Running", "Target"]
 Target = str | aio.Client | aio.Node | threaded.Node | None
 
 TTL_SECONDS: Final = 5.0
-"""After which a silent worker loses its slots, unless the service behind the client keeps sessions for longer."""
+"""A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
 
 
 class Blueprint(Protocol):
-    """What a running app needs of its :class:`App`."""
+    """The attributes of :class:`App` that a running app uses."""
 
     name: str
     encrypt: bool | None
@@ -107,7 +107,7 @@ class Running:
         self.clock = Clock()
         self.lifespans = app.lifespans
         self.used: dict[Any, None] | None = None
-        """A test may replace these three before it enters. See :class:`Facilities` for ``used``."""
+        """A test may replace these three attributes before ``async with``. See :class:`Facilities` for ``used``."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns the replacement of this object in the child of a fork."""
         self._is_entered = False
@@ -136,7 +136,7 @@ class Running:
     async def __aenter__(self) -> Running:
         async with contextlib.AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
-            shares = len(self.app.definitions) + 1  # the last one is for subscriptions
+            shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             threads = ThreadPoolExecutor(THREADS * shares, thread_name_prefix=f"{self.app.name}-handler")
             stack.callback(threads.shutdown, wait=False)
             self.deadlines = Deadlines(loop)
@@ -159,10 +159,10 @@ class Running:
             )
             stack.callback(
                 self.caller.end,
-                f"the app {self.app.name} does not run in this process any more: call at() again inside `async with "
+                f"the app {self.app.name} is no longer running in this process: call at() again inside `async with "
                 "app.run(...)` or `async with app.connect(...)`",
             )
-            # Hooks may use the app while the worker starts and stops. Other code prefers the last of the list.
+            # Hooks may use the app while the worker starts and stops. Otherwise, App.running prefers the last entry.
             self.app._running.insert(0, self)
             stack.callback(self.app._running.remove, self)
             if self._worker is not None:
@@ -188,10 +188,10 @@ class Running:
             return await stack.enter_async_context(client_of(self._target))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))
-        raise ConfigError(f"an app runs at a URL, or over a quorate.Node or a quorate.aio.Client, not {self._target!r}")
+        raise ConfigError(f"invalid target {self._target!r}: expected a URL, a quorate.Node or a quorate.aio.Client")
 
     async def _secret(self) -> bytes:
-        """Return the app's secret, a key of the cluster. Workers prove to each other that they can read it."""
+        """Return the app's secret from the cluster. Workers prove to each other that they can read it."""
         row = await self.client.get(SECRET)
         if row is None:
             await self.client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32))).commit()
@@ -320,7 +320,7 @@ class Running:
     async def broadcast(self, topic: str, value: object) -> int:
         """Send a value to every worker that subscribes to the topic. Returns how many received it.
 
-        Raises Overloaded if one of them has a full queue: publish more slowly.
+        Raises Overloaded if a subscriber's queue is full: publish more slowly.
         """
         return await self.caller.broadcast(
             topic, encode_broadcast(self.app.extensions, self.app.subscriptions, topic, value)
@@ -369,5 +369,5 @@ def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
 def check_labels(labels: Sequence[str]) -> tuple[str, ...]:
     """Return labels as a tuple. Raises ConfigError for a single string, which would count as a list of letters."""
     if isinstance(labels, str):
-        raise ConfigError(f"labels are a list, not {labels!r}: write [{labels!r}]")
+        raise ConfigError(f"invalid labels {labels!r}: expected a list, such as [{labels!r}]")
     return tuple(labels)

@@ -43,7 +43,7 @@ class SyncRunning:
         """By process, because another thread may hold the lock during a fork."""
 
     def open(self) -> SyncRunning:
-        """Connect without a ``with`` block, as a module does: ``running = app.connect_sync().open()``."""
+        """Connect without a ``with`` block, as at module level: ``running = app.connect_sync().open()``."""
         with self._lock():
             if self._connection is None or self._connection.running.process != os.getpid():
                 running = self._connect()
@@ -77,7 +77,7 @@ class SyncRunning:
             yield page[0]
 
     def close(self) -> None:
-        """Disconnect this process, and end the calls of its other threads. A second call does nothing."""
+        """Disconnect this process, and abort the calls of its other threads. A second call does nothing."""
         with self._lock():
             connection, self._connection = self._connection, None
         if connection is not None:
@@ -113,7 +113,7 @@ class _Connection:
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=run_forever, args=[self._loop], name="quorate.app", daemon=True)
         self._submitting = threading.Lock()
-        """Keeps a call from reaching the loop after it has stopped, where its thread would wait forever."""
+        """Prevents submitting a call to a stopped loop, which would block the calling thread forever."""
         self._is_stopping = False
         self._thread.start()
         try:
@@ -129,7 +129,7 @@ class _Connection:
                 raise ConfigError(NOT_CONNECTED)
             future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
-            ended: Reply[concurrent.futures.Future[T]] = Reply()  # unlike a future, its wait misses no signal
+            ended: Reply[concurrent.futures.Future[T]] = Reply()  # unlike Future.result(), never misses a signal
             future.add_done_callback(ended.set)
             return ended.wait().result()
         except concurrent.futures.CancelledError:
@@ -138,7 +138,7 @@ class _Connection:
                     "the connection to the app was closed during this call; it may have happened"
                 ) from None
             raise
-        except BaseException:  # Ctrl-C ends the call too
+        except BaseException:  # Ctrl-C cancels the call too
             future.cancel()
             raise
 
@@ -173,7 +173,7 @@ async def _cancel_other_tasks() -> None:
 
 @final
 class _AcrossForks:
-    """Makes references that stay usable after a fork, such as ``COUNTER = Counter.at()`` in a preloaded module."""
+    """Creates references that stay usable after a fork, such as ``COUNTER = Counter.at()`` in a preloaded module."""
 
     def __init__(self, running: Running, reconnect: Callable[[], Running]) -> None:
         self._running = running

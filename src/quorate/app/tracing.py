@@ -76,7 +76,8 @@ class Tracing(Observer):
 
     def inject(self, headers: dict[str, str]) -> None:
         """See :class:`Observer`."""
-        # Received fields are in the context now. The code may have cleared them there, and a propagator only adds.
+        # The received fields are in the context now. User code may have cleared them there, and a propagator never
+        # removes headers, so remove them here.
         received = _received.get()
         if received:
             for name in propagate.get_global_textmap().fields:
@@ -102,6 +103,6 @@ def _end(span: Span, error: BaseException | None) -> None:
     if error is not None:
         name = error.type if isinstance(error, CallFailed) else type(error).__name__
         span.set_attribute("error.type", name)
-        if outcome_of(error) != "declared":  # an expected answer, like a status 4xx of a server
+        if outcome_of(error) != "declared":  # an expected answer, like an HTTP 4xx status
             span.set_status(StatusCode.ERROR, name)
     span.end()
