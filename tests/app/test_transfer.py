@@ -269,7 +269,7 @@ def test_mistakes_change_nothing(run, url, tmp_path):
         ("nothing to migrate", "migrate"),
         ("is empty", "migrate", "--to-store="),
         ("COMPONENT=NUMBER", "migrate", "--slots=64"),
-        ("there are: Account", "migrate", "--slots=Cart=64"),
+        ("expected one of Account", "migrate", "--slots=Cart=64"),
         ("expected 1 to", "migrate", "--slots=Account=0"),
         ("same cluster", "migrate", f"--to-url={url.replace('127.0.0.1', 'localhost')}", "--replace"),
         ("--store", "adopt"),

@@ -308,9 +308,9 @@ def test_unknown_names_are_listed(program: Path, url: str) -> None:
     with Command("app", "run", "shop:app", "--url", url, "--name=w1", cwd=program) as command:
         started(command, 1)
         for arguments, words in (
-            (("drain", "shop", "w2"), "no worker 'w2'; there are: w1"),
-            (("cordon", "shop", "h9"), "no worker runs on a node 'h9'"),
-            (("move", "shop", "Crt", "1", "w1"), "no sharded component 'Crt'"),
+            (("drain", "shop", "w2"), "unknown worker 'w2'; expected one of w1"),
+            (("cordon", "shop", "h9"), "no worker runs on the node 'h9'"),
+            (("move", "shop", "Crt", "1", "w1"), "unknown sharded component 'Crt'"),
             (("move", "shop", "Cart", "16", "w1"), "from 0 to 15, not 16"),
             (("slots", "shop", "Crt"), "unknown component 'Crt'; expected one of Billing, Cart"),
         ):

@@ -1,1 +1,1 @@
-"""What the command line asks of an app, and does to it."""
+"""The queries and operations behind the ``quorate app`` commands."""

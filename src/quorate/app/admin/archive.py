@@ -1,7 +1,7 @@
 """The file of ``quorate app export``: JSON Lines with a header, one line for each row, and a checksum at the end.
 
-That checksum covers only the rows, so the header has one of its own. Quorate 0.2 neither writes nor reads it. A header
-without one is compared with the rows instead.
+That checksum covers only the rows, so the header has one of its own. Quorate 0.2 neither writes nor reads the header's
+checksum. A header without one is validated against the rows instead.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Checksum:
         self._sum = 0
 
     def add(self, rows: Iterable[Row]) -> None:
-        """Include further rows."""
+        """Add rows to the checksum."""
         for row in rows:
             place = row.slot if isinstance(row.slot, str) else None
             fields = (row.component, row.key, row.kind, place, row.name, row.value, row.due)
@@ -102,7 +102,7 @@ async def write_archive(
 
 
 class Archive:
-    """An exported file. Raises InvalidArgument if it is something else, and Unsupported for a later version."""
+    """An exported file. Raises InvalidArgument for any other kind of file, and Unsupported for a later version."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -113,7 +113,7 @@ class Archive:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
             header = msgspec.json.decode(line, type=_Header)
             msgspec.json.decode(line, type=_StrictHeader)
-        marker = MARKERS[NEWEST_FORMAT]  # the command of Quorate 0.2 takes it for a part of the kind
+        marker = MARKERS[NEWEST_FORMAT]  # the export of Quorate 0.2 leaves the marker in the kind
         is_marked = any(marker in declaration.kind for declaration in header.components.values())
         self.components: Final = {
             name: Declaration(declaration.kind.replace(marker, ""), declaration.slots)
@@ -168,7 +168,7 @@ class Archive:
             )
 
     async def dump(self) -> AsyncIterator[list[Row]]:
-        """Yield all rows in pages. Raises InvalidArgument, at the latest after the last, if the file is damaged."""
+        """Yield all rows in pages. Raises InvalidArgument for a damaged file, possibly only after the last page."""
         checksum, expected = Checksum(), ""
         with self._open() as file:
             file.readline()

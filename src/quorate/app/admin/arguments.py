@@ -1,8 +1,9 @@
-"""The arguments of ``quorate app call``: from words of the shell to the types of a method, without silent change. Pure.
+"""Converts the shell arguments of ``quorate app call`` to a method's types, never changing a value silently. Pure.
 
 Only the codec knows what a type does with a value, for pydantic and converters too. So this module decodes the words,
-encodes the result again, and compares that *echo* with what was typed. A number whose echo is text, as that of a
-``Decimal`` is, is passed as its digits. A field without an echo may be one that the type ignores.
+encodes the result again, and compares that *echo* with what was typed. If the echo of a number is a string, as for a
+``Decimal``, the number is passed as the digits that were typed. A field without an echo may be one that the type
+ignores.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
     for position, number in numbers.items():
         if position in digits or number.is_exact:
             continue
-        # Only a declared float may round. Unlike Any, it does not keep a text.
+        # Only a declared float may round. Unlike Any, it does not accept a string.
         is_float = isinstance(echo.get(position), float) and not _keeps(method, values, position, number.text)
         if not (is_float and number.is_in_range):
             raise InvalidArgument(f"{method.shown}: {_shown(position)}: {number.loss}")
@@ -89,13 +90,13 @@ def _decode(method: Method, values: Values) -> tuple[Any, ...]:
 
 
 def _echo(method: Method, values: Values) -> dict[Position, Any]:
-    """Return each part of what the method would receive."""
+    """Return the values that the method would receive, by position."""
     arguments = zip(_parameters(method), _decode(method, values), strict=False)
     return dict(_parts({name: to_json(method.encode(argument)) for name, argument in arguments if name in values}))
 
 
 def _keeps(method: Method, values: Values, position: Position, text: str) -> bool | None:
-    """Return whether a text at this position would arrive, or None if it would be refused."""
+    """Return whether a string at this position would reach the method, or None if it would be rejected."""
     try:
         return text in _echo(method, _replaced(values, {position: text})).values()
     except InvalidArgument:
@@ -132,7 +133,7 @@ def _decimals(numbers: Mapping[Position, Number], echo: Mapping[Position, Any]) 
 
 
 def _quoting_hint(method: Method, typed: Mapping[str, bytes], values: Values, error: str) -> str:
-    """Return advice if JSON has taken a text, such as a postal code, for something else."""
+    """Return advice if a string, such as a postal code, was parsed as another JSON type."""
     for name, value in values.items():
         if not isinstance(value, (str, list, dict)):
             text = typed[name].decode(errors="replace")

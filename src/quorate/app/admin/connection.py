@@ -37,7 +37,7 @@ RETRY_SECONDS: Final = 0.1
 
 
 class NoWorker(Unreachable):
-    """No worker has answered. Any other Unreachable is the answer of a worker, as in an outage of its store."""
+    """No worker has answered. Any other Unreachable was sent by a worker, for example because its store is down."""
 
 
 async def app_names(client: Client) -> list[str]:
@@ -59,7 +59,7 @@ def listed(names: Iterable[str]) -> str:
 async def open_admin(client: Client, name: str) -> AsyncIterator[Admin]:
     """Connect to an app. Raises InvalidArgument if it does not exist."""
     secret = await client.get(f"{APPS}{name}/{SECRET}")
-    if secret is None:  # the others are listed only now, because a grant may cover this app alone
+    if secret is None:  # list the apps only on failure, because a grant may cover this app alone
         known = listed(await app_names(client))
         raise InvalidArgument(f"app {name!r} has never run in this cluster; expected one of {known}")
     admin = Admin(client, name, secret.value)
@@ -107,12 +107,12 @@ class Admin:
         return self.table.declarations[component]
 
     def workers(self) -> list[Worker]:
-        """Return the workers that understand requests. Those that have failed to answer come last."""
+        """Return the workers that understand requests. Workers that failed to answer come last."""
         workers = [worker for worker in self.table.workers.values() if worker.format >= FORMAT]
         return sorted(workers, key=lambda worker: self._failed_at.get(worker.name, 0.0))
 
     async def check_may_write(self) -> None:
-        """Raise AccessDenied for a read-only grant. Workers know no grants, so the cluster has to be asked."""
+        """Raise AccessDenied for a read-only grant. Workers do not check grants, so this asks the cluster."""
         await self.client.delete("write-check")
 
     def jobs(self) -> JobControl:
@@ -129,7 +129,7 @@ class Admin:
 
     async def ask_any(self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
         """Send a read to one worker after another, until one answers. Raises NoWorker, or a worker's error."""
-        reason, deadline = "none runs", time.monotonic() + 2 * self.timeout
+        reason, deadline = "none is running", time.monotonic() + 2 * self.timeout
         answered: QuorateError | None = None
         for worker in filter(among, self.workers()):
             try:
@@ -144,7 +144,7 @@ class Admin:
         raise answered or NoWorker(f"no worker of the app {self.name} answers: {reason}")
 
     async def change(self, request: Write | Settle | Erase | Release) -> Any:
-        """Send a change to the owner of its key. It is repeated only while it certainly has not happened."""
+        """Send a change to the owner of its key. Retries only if the change certainly was not applied."""
         await self.check_may_write()
         address, deadline = request.address, time.monotonic() + self.timeout
         refusal: QuorateError = Unreachable(

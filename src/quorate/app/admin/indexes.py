@@ -23,7 +23,7 @@ __all__ = ["Search", "count_matches", "find_matches", "list_indexes"]
 
 @dataclass(frozen=True)
 class Search:
-    """A search as a person has typed it."""
+    """A search as the operator typed it."""
 
     component: str
     index: str

@@ -17,16 +17,18 @@ async def drain(client: Client, table: Table, worker: str, *, undo: bool = False
     This applies to the name, also after a restart of the worker. Raises InvalidArgument if there is no such worker.
     """
     if not undo and worker not in table.workers:
-        raise InvalidArgument(f"there is no worker {worker!r}; there are: {listed(table.workers)}")
+        raise InvalidArgument(f"unknown worker {worker!r}; expected one of {listed(table.workers)}")
     await _mark(client, DRAINS + worker, undo)
 
 
 async def cordon(client: Client, table: Table, node: str, *, undo: bool = False) -> None:
-    """Give the workers of a node no more slots; they keep those that they own. Raises InvalidArgument for an unknown
-    node."""
+    """Assign no more slots to the workers of a node; they keep their current slots.
+
+    Raises InvalidArgument for an unknown node.
+    """
     nodes = {worker.node for worker in table.workers.values()}
     if not undo and node not in nodes:
-        raise InvalidArgument(f"no worker runs on a node {node!r}; there are: {listed(nodes)}")
+        raise InvalidArgument(f"no worker runs on the node {node!r}; expected one of {listed(nodes)}")
     await _mark(client, CORDONS + node, undo)
 
 
@@ -39,9 +41,9 @@ async def move(client: Client, table: Table, component: str, slot: int, worker: 
     """
     plan = table.plans.get(component)
     if plan is None:
-        raise InvalidArgument(f"there is no sharded component {component!r}; there are: {listed(table.plans)}")
+        raise InvalidArgument(f"unknown sharded component {component!r}; expected one of {listed(table.plans)}")
     if worker not in plan:
-        raise InvalidArgument(f"no slot of {component} may be given to {worker!r}; its workers are: {listed(plan)}")
+        raise InvalidArgument(f"cannot move a slot of {component} to {worker!r}; expected one of {listed(plan)}")
     moved = plan.with_owner(slot, worker)
     if not await client.compare_and_set(PLANS + component, moved.to_bytes(), table.plan_revisions[component]):
         raise Rejected(f"the plan of {component} has just changed; check it and try again")

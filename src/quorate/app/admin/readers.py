@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 @final
 class WorkerReader:
-    """The reading half of a :class:`StateStore`. A page that does not fit into one answer is read in halves."""
+    """The read methods of a :class:`StateStore`, served by a worker. A page too large for one reply is split."""
 
     def __init__(self, admin: Admin) -> None:
         self._admin = admin

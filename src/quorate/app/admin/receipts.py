@@ -1,8 +1,9 @@
-"""Starts the release of receipts in an app that has had older workers, and removes the receipts that those have left.
+"""Enables the release of receipts in an app that has had older workers, and removes the receipts that they left.
 
-Such a receipt names no sender, so its receiver cannot look at the outbox. This module reads some receipts first and all
-outboxes afterward: a pair that is in none was done with when its receipt was read. The owner of the receiver then
-deletes the receipt unless it has changed. That of a pair with messages gets its sender's name, and ends later.
+Such a receipt names no sender, so its receiver cannot check the sender's outbox. This module reads some receipts first
+and all outboxes afterward: if no outbox has a message of a pair, that pair was finished when its receipt was read. The
+owner of the receiver then deletes the receipt unless it has changed. If the pair still has messages, its receipt gets
+the sender's name and is released later.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ REQUESTS_MAX: Final = 16
 
 
 class Released(NamedTuple):
-    """How many older receipts were ``released``, and how many were ``kept``. ``untouched`` names an unread store."""
+    """How many older receipts were ``released``, and how many were ``kept``. ``untouched`` names a skipped store."""
 
     released: int
     kept: int
@@ -70,7 +71,7 @@ async def _unnamed_receipts(store: BulkStore) -> AsyncIterator[list[Row]]:
 
 
 async def _senders(admin: Admin, reader: Reader, pairs: set[bytes]) -> dict[bytes, Address]:
-    """Return the senders of those pairs that have a message which waits or was set aside."""
+    """Return the sender of each pair that has a pending message, or one that was set aside."""
     senders = {}
     for component in list(admin.table.declarations):
         for kind in reversed(MESSAGE_KINDS):  # a message that is being set aside is read twice, and never missed

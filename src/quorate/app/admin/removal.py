@@ -1,7 +1,7 @@
 """Removes a component, a job or a whole app with all its state.
 
-A removal first keeps new workers from declaring its target, then looks for running ones, and only then deletes. The
-declaration goes last, so an interrupted removal stays visible and can be repeated.
+A removal first prevents new workers from declaring its target, then checks for running workers that do, and only then
+deletes. The declaration is deleted last, so an interrupted removal stays visible and can be repeated.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ __all__ = ["Removal", "open_removal", "open_rows"]
 
 JOBS: Final = "jobs"
 REMOVING: Final = " (`quorate app remove` has not finished)"
-"""Ends the kind of a component during its removal. Workers of every version refuse to declare it then."""
+"""Appended to a component's kind during its removal. Workers of every version refuse to declare it then."""
 _COUNTED: Final = {
     "head": "keys",
     "item": "items",
@@ -66,7 +66,7 @@ _COUNTED: Final = {
 
 @contextlib.asynccontextmanager
 async def open_removal(admin: Admin, url: str, component: str | None, job: str | None) -> AsyncIterator[Removal]:
-    """Prepare the removal of a component, of a job, or without either of the app. Nothing is written yet."""
+    """Prepare the removal of a component or a job, or of the whole app if both are None. Nothing is written yet."""
     record = (await read_record(admin.client))[0] or Record()
     if component is not None or job is not None:
         check_finished(admin.name, record)
@@ -100,7 +100,7 @@ async def _open_store(admin: Admin, record: Record, catalog: Catalog | None) -> 
 
 @final
 class Removal:
-    """One removal. ``target`` describes what goes, and ``untouched`` names a store that it cannot open."""
+    """One removal. ``target`` describes what is removed, and ``untouched`` names a store that it cannot open."""
 
     def __init__(
         self, admin: Admin, record: Record, catalog: Catalog | None, component: str | None, job: str | None
@@ -133,7 +133,7 @@ class Removal:
         return self._component is None or self._component in worker.offers
 
     async def count(self) -> dict[str, int]:
-        """Return how many keys, map items, reminders and messages would go."""
+        """Return how many keys, map items, reminders and messages would be deleted."""
         counts = Counter(dict.fromkeys(_COUNTED.values(), 0))
         async for rows in self._rows(await self._open_store()):
             if self._job is not None:
@@ -185,7 +185,7 @@ class Removal:
             await self._delete_rows()
             await catalog.declare(self._record.cluster, {})
             await catalog.assign(await find_registration(catalog, admin.name, self._record), "", is_complete=True)
-        first, second = sorted((SECRET, RECORD))  # a repetition needs these two
+        first, second = sorted((SECRET, RECORD))  # deleted last, because a retry needs them
         for start, end in ((second + "\0", ""), (first + "\0", second), ("\0", first)):
             await admin.client.delete_range(start, end)
         await admin.client.transaction().then(op.delete(SECRET), op.delete(RECORD)).commit()

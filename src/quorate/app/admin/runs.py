@@ -1,4 +1,4 @@
-"""The runs of workflows as operators find them. ``workflows/control.py`` reads and changes a single run."""
+"""Lists and counts workflow runs for operators. ``workflows/control.py`` reads and changes a single run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.errors import InvalidArgument
 __all__ = ["STATUSES", "control_runs", "count_runs", "describe_status", "list_runs", "parse_signal", "to_document"]
 
 STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status != "stuck"))
-"""The one that needs an operator first."""
+"""Stuck runs come first, because they need an operator."""
 
 
 def control_runs(admin: Admin) -> RunControl:
@@ -40,7 +40,7 @@ def to_document(report: object) -> Any:
 
 
 def parse_signal(name: str, value: bytes) -> msgspec.Raw:
-    """Return the value of a signal that a person has typed as JSON. Raises InvalidArgument."""
+    """Return the value of a signal that the operator typed as JSON. Raises InvalidArgument."""
     if not name.isidentifier():
         raise InvalidArgument(f"invalid signal {name!r}: expected the name of a q.Signal of the workflow")
     return msgspec.Raw(from_json(parse_json(value)))

@@ -44,7 +44,7 @@ class Stored(NamedTuple):
 
 
 def address_of(admin: Admin, component: str, key: bytes | None) -> Address:
-    """Return the address of a stored key. A singleton has no key, and that of a daemon is its node or worker."""
+    """Return the address of a stored key. A singleton has no key, and a daemon's key is its node or worker."""
     declaration = admin.declaration(component)
     if declaration.kind.startswith("singleton"):
         if key:
@@ -60,7 +60,7 @@ def address_of(admin: Admin, component: str, key: bytes | None) -> Address:
 
 
 async def find_address(admin: Admin, component: str, text: bytes | None) -> Address:
-    """Return the address of a key that a person has typed. Without a worker to parse it, it is taken literally."""
+    """Return the address of a key that the operator typed. Without a worker to parse it, it is taken literally."""
     if text is not None and admin.declaration(component).kind == "sharded":
         with contextlib.suppress(Unreachable):
             text = await admin.ask_any(ParseKey(component, text), bytes, lambda worker: component in worker.offers)
@@ -159,7 +159,7 @@ class Inspector:
         return {"reminders": reminders, "next": cursor}
 
     async def messages(self, scope: Address | str | None, after: str | None, limit: int) -> Document:
-        """List the messages that were set aside, and then those that wait."""
+        """List the messages that were set aside, and then the pending ones."""
         rows, cursor = await self._page(MESSAGE_KINDS, scope, after, limit)
         flags = await asyncio.gather(*map(self._is_overtaken, rows))
         messages = [self._describe_message(row) | {"overtaken": flag} for row, flag in zip(rows, flags, strict=True)]
@@ -200,14 +200,14 @@ class Inspector:
         return not await self._reader.scan(sender, "failed", name, name + b"\0", 1) or await self._has_gap(row, last)
 
     async def _has_gap(self, row: Row, last: int) -> bool:
-        """Return whether a message between one that was set aside and a later such one may have been delivered."""
+        """Return whether any message between two that were set aside may have been delivered."""
         count = last - sequence_of(row.name) + 1
         end = b"%b%016x" % (row.name[:PAIR_BYTES], last + 1)
         limit = min(count, PAGE_MESSAGES)
         return len(await self._reader.scan(self._address(row), "failed", row.name, end, limit)) < count
 
     async def overtaken(self, scope: Address | str | None, id: str) -> list[Document]:
-        """Return those of the messages that :meth:`settle` would retry which later ones have overtaken."""
+        """Return the messages that :meth:`settle` would retry although later ones have overtaken them."""
         messages = []
         async for rows in self._select(["failed"], scope, id):
             flags = await asyncio.gather(*map(self._is_overtaken, rows))
@@ -219,7 +219,7 @@ class Inspector:
     ) -> int:
         """Retry or drop a message, and return the number of messages.
 
-        The id "all" selects those that were set aside, and with ``waiting`` also those that wait.
+        The id "all" selects the messages that were set aside, and with ``waiting`` the pending ones too.
         """
         count = 0
         async for rows in self._select(["failed"] if id == "all" and not waiting else MESSAGE_KINDS, scope, id):
@@ -237,11 +237,11 @@ class Inspector:
         return count
 
     async def has_waiting(self, scope: Address | str | None) -> bool:
-        """Return whether a message waits."""
+        """Return whether any message is pending."""
         return bool((await self._page(["message"], scope, None, 1))[0])
 
     async def _select(self, kinds: Sequence[Listed], scope: Address | str | None, id: str) -> AsyncIterator[list[Row]]:
-        """Yield pages of the messages with an id, or of all."""
+        """Yield pages of the messages with this id, or of all messages for the id "all"."""
         cursor = None
         while True:
             rows, cursor = await self._page(kinds, scope, cursor, PAGE_MESSAGES)

@@ -28,10 +28,10 @@ MEASURE_SECONDS: Final = 1.0
 
 
 async def read_status(admin: Admin) -> Document:
-    """Return the workers and components of an app, and what fails."""
+    """Return the workers and components of an app, and its current failures."""
     problems, table = await read_problems(admin.client), admin.table
     owned = Counter(claim.worker for claims in table.claims.values() for claim in claims.values())
-    unreachable = {problem.subject for found in problems.values() for problem in found if not problem.component}
+    unreachable = {problem.subject for reported in problems.values() for problem in reported if not problem.component}
     workers = [
         {
             "name": worker.name, "node": worker.node, "zone": worker.zone, "address": worker.address,
@@ -55,15 +55,15 @@ async def read_status(admin: Admin) -> Document:
             "error": problem.error, "failures": problem.failures, "failed_at": timestamp(problem.failed_at),
             "retry_at": None if problem.retry_at is None else timestamp(problem.retry_at),
         }
-        for worker, found in problems.items()
-        for problem in found
+        for worker, reported in problems.items()
+        for problem in reported
     ]  # fmt: skip
     failing.sort(key=lambda row: (row["component"], row["subject"], row["action"]))
     return {"name": admin.name, "workers": workers, "components": components, "failing": failing}
 
 
 async def read_health(admin: Admin, seconds: float, history: History | None = None) -> Document:
-    """Return the verdict and its facts, for which workers have ``seconds`` to answer. None stands for unknown.
+    """Return the health status and the data behind it. Workers have ``seconds`` to answer; None means unknown.
 
     The events are those that the oldest worker has seen. A ``history`` keeps them, and adds its own.
     """
@@ -121,7 +121,7 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
     substitute = next((number for number, answer in enumerate(answers) if isinstance(answer, Report)), 0)
     if substitute:
         answers[substitute] = await ask(workers[substitute], True)
-    # A worker that has left meanwhile is not missed, and one that has joined has nothing to report yet.
+    # A worker that has left meanwhile does not count as silent, and one that has joined has nothing to report yet.
     return {
         worker.name: answer
         for worker, answer in zip(workers, answers, strict=True)

@@ -1,4 +1,4 @@
-"""What the cluster knows about a stopped app, and the steps that keep workers out while its state changes."""
+"""The cluster's record of a stopped app, and the steps that keep workers out while its state changes."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ __all__ = ["StoppedApp"]
 
 
 class StoppedApp:
-    """An app without workers. Each write compares its record, so a later command shuts out an earlier one."""
+    """An app without workers. Each write is conditional on its record, so a later command fences an earlier one."""
 
     def __init__(self, client: Client, name: str) -> None:
         self.name = name
         self.components: dict[str, Declaration] = {}
         self.record = Record(identity="")
         self.format = FORMAT
-        """The marker that its declarations get. A copy raises it to that of the source before :meth:`begin`."""
+        """The format written into the declarations. A copy raises it to the source's before :meth:`begin`."""
         self.releases_receipts = False
-        """A copy sets this too, if the source does."""
+        """A copy inherits this from its source too."""
         self.postpones_expiry = False
         """Set if the state comes from outside this cluster, which counts as a write of every key."""
         self._client = client.namespace(f".quorate/app/{name}/")
@@ -107,7 +107,7 @@ class StoppedApp:
             )
 
     async def finish(self, **changes: Any) -> None:
-        """Make last changes to the record, and let workers start."""
+        """Make the final changes to the record, and let workers start."""
         await commit_with_reserve(
             self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32)))
         )

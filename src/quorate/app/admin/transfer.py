@@ -1,7 +1,7 @@
 """Export, import and migrate the state of a stopped app, and hand a database to a new cluster.
 
 A copy reads its source once for a checksum, keeps workers out of the target, writes it, reads it back, and only then
-lets workers in. An interrupted copy is marked as such in the target, so a repetition may delete it and start over.
+lets workers in. An interrupted copy is marked as such in the target, so a retry may delete it and start over.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Progress: TypeAlias = Callable[[str, int, int | None], None]
 
 @dataclass(frozen=True)
 class Place:
-    """An app in a cluster, and a store: the database of ``catalog``, or without one that cluster."""
+    """An app in a cluster, and a store: the database of ``catalog``, or the cluster itself if that is None."""
 
     app: StoppedApp
     catalog: Catalog | None
@@ -74,7 +74,7 @@ class Place:
 
 @dataclass
 class Transfer:
-    """The commands with their options. Those that handle rows return their number."""
+    """The commands with their options. Commands that handle rows return the number of rows."""
 
     progress: Progress = lambda step, rows, total: None
     slots: Mapping[str, int] = field(default_factory=dict)
@@ -130,7 +130,7 @@ class Transfer:
         return await self._copy(store, self._resized(app.components), target, app)
 
     async def adopt(self, target: Place, *, is_renamed: bool = False) -> None:
-        """Hand the state in a database to the target's cluster, and shut out the workers of the former one."""
+        """Hand the state in a database to the target's cluster, and fence the workers of the previous cluster."""
         app, catalog = target.app, target.catalog
         if catalog is None:
             raise InvalidArgument("no database to adopt: pass its URL with --store")
@@ -187,7 +187,7 @@ class Transfer:
         async for rows in self._pages("copying", source):
             await store.restore([_placed(row, components) for row in rows])
         await self._verify(store, str(expected), components)
-        if origin is app:  # last, so that giving up leaves the former numbers of slots
+        if origin is app:  # done last, so that an aborted copy keeps the old slot counts
             await app.redeclare(components)
         elif origin is not None:
             await origin.check_stopped()
@@ -199,7 +199,7 @@ class Transfer:
         return expected.rows
 
     async def _check_equal(self, source: Place, target: Place) -> None:
-        """Tell another URL of a database from an outdated backup of it, which has the same identity."""
+        """Distinguish a second URL of a database from an outdated backup, which has the same identity."""
         if len({str(await self._measure(await place.open_state())) for place in (source, target)}) > 1:
             raise Rejected(f"{target.shown} is a copy of {source.shown} with other state: migrate to a new schema")
 
@@ -232,7 +232,7 @@ class Transfer:
         return str(await self._checksum("verifying", await target.open_state(), components)) == str(expected)
 
     async def _change_slots(self, place: Place) -> int:
-        """Move timed entries to their new slots inside the store. This also gives up an interrupted migration."""
+        """Move timed entries to their new slots inside the store. This also abandons an interrupted migration."""
         app, catalog = place.app, place.catalog
         components = self._resized(app.components)
         store = await place.open_state()
@@ -257,7 +257,7 @@ class Transfer:
         for name, count in self.slots.items():
             if name not in sharded:
                 raise InvalidArgument(
-                    f"there is no sharded component {name!r}; there are: {', '.join(sharded) or 'none'}"
+                    f"unknown sharded component {name!r}; expected one of {', '.join(sharded) or 'none'}"
                 )
             if not 1 <= count <= SLOTS_MAX:
                 raise InvalidArgument(f"invalid number of slots {count} for {name}: expected 1 to {SLOTS_MAX}")
@@ -297,7 +297,7 @@ class Transfer:
 
 
 def _inherit(target: StoppedApp, source: StoppedApp | Archive) -> None:
-    """Keep out of the copy the workers that the source keeps out."""
+    """Make the copy refuse the same older workers as its source."""
     target.format = max(target.format, source.format)
     target.releases_receipts |= source.releases_receipts
 

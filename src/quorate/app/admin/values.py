@@ -43,7 +43,7 @@ class Number(float):
 
     @property
     def is_in_range(self) -> bool:
-        """Whether the float is neither infinite nor a false zero."""
+        """Whether the float is finite and has not underflowed to zero."""
         return math.isfinite(self) and (bool(self) or not self.text.lower().partition("e")[0].strip("-0."))
 
     @property
