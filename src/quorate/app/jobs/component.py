@@ -1,6 +1,7 @@
 """The hidden component ``jobs``. Its keys are the names of the jobs, and its state is their records.
 
-An instance keeps nothing, so it can be replaced at any time. Processes of Quorate 0.1 call ``trigger`` and ``look``.
+An instance has no state of its own, so it can be replaced at any time. Processes of Quorate 0.1 call ``trigger`` and
+``look``.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ __all__ = ["define_jobs"]
 
 SLOTS: Final = 64
 RECORD_SECONDS: Final = 0.5
-"""The part of a deactivation that is kept for storing the record."""
+"""The part of a deactivation's time limit that is reserved for storing the record."""
 
 
 class Jobs(Component[str]):
-    """One job, as other processes reach it."""
+    """The interface through which other processes call one job."""
 
     scheduler: Scheduler
     _activation: Activation = None  # type: ignore[assignment]

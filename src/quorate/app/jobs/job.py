@@ -1,4 +1,4 @@
-"""A declared job, and what its function learns about a run."""
+"""A declared job, and the description of a run that its function receives."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Job:
     resources: Mapping[str, object] = field(default_factory=dict)
 
     def with_resources(self, resources: Resources) -> Job:
-        """Return the job with a worker's resources for its further parameters. Raises ConfigError."""
+        """Return the job with a worker's resources for its remaining parameters. Raises ConfigError."""
         selected = resources.for_function(self.function, f"the job {self.name}", skip=int(self.takes_run))
         return replace(self, resources=selected)
 
@@ -70,7 +70,7 @@ def create_job(name: str, function: Callable[..., Any], schedule: Schedule, poli
             first.name.strip("_") in ("run", "")
             or first.annotation is first.empty
             or parameter_class(function, first) is Run
-            or re.search(r"\b(Run|Any|object)\b", str(first.annotation)) is not None  # it may be postponed
+            or re.search(r"\b(Run|Any|object)\b", str(first.annotation)) is not None  # the annotation may be a string
         )
     )
     return Job(name, function, schedule, policy, takes_run)

@@ -48,7 +48,7 @@ class Policy(msgspec.Struct, frozen=True):
 
 
 class Active(msgspec.Struct):
-    """A run that has begun, or that begins at ``starts``. ``error`` is that of the attempt before, which ended at
+    """A run that has begun, or that begins at ``starts``. ``error`` comes from the previous attempt, which ended at
     ``failed_at``."""
 
     id: str
@@ -176,7 +176,7 @@ def advance(
 ) -> tuple[list[Active], float]:
     """Bring a record up to date. Returns the runs to start, and when to call this function again if no run ends.
 
-    ``ended`` and ``alive`` are those of :func:`settle`. This worker has had the job ``since`` that time.
+    ``ended`` and ``alive`` are those of :func:`settle`. ``since`` is when this worker took over the job.
     """
     settle(record, policy, now, ended, alive)
     _follow_clock(record, policy, now)
@@ -186,7 +186,8 @@ def advance(
         if record.waiting and not record.active:
             record.active.append(record.waiting.pop(0))
     record.next_due = next(schedule.after(record.after), None)
-    # Code from before a loss of the slot may still be running, whatever another owner has recorded since.
+    # A run that started before this worker lost the slot may still be executing, whatever another owner has recorded
+    # since.
     ready = [run for run in record.active if not (run.begun or run.id in alive)]
     if alive and policy.overlap != "allow":
         ready = []
@@ -218,7 +219,7 @@ def _follow_clock(record: Record, policy: Policy, now: float) -> None:
 
 
 def _follow_schedule(record: Record, schedule: Schedule, now: float) -> None:
-    """Let a changed schedule begin now. Its past times count only if the former schedule has missed some too."""
+    """Let a changed schedule begin now. Its past times count only if the old schedule also missed a run."""
     if record.schedule:
         is_changed = record.schedule != repr(schedule)
     else:
@@ -251,7 +252,7 @@ def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: Policy
             continue
         run = Active(id, due, due + policy.jitter * _fraction(id))
         if policy.missed == "all":
-            # Times that come while the job catches up join the queue, unless the queue would never end that way.
+            # Runs that fall due while the job catches up are queued too, unless the queue would then never drain.
             is_behind = len(dues) > 1 or any(other.catches_up for other in record.active + record.waiting)
             run.catches_up = due <= since or (is_behind and _duration(record, now) < interval)
         elif policy.missed == "once":
@@ -274,7 +275,7 @@ def _plan(record: Record, run: Active, policy: Policy, now: float) -> None:
     elif len(record.waiting) < WAITING_MAX:
         record.waiting.append(run)
     else:
-        record.end(run, "skipped", now, f"{WAITING_MAX} runs wait already")
+        record.end(run, "skipped", now, f"{WAITING_MAX} runs are already waiting")
 
 
 def _fraction(id: str) -> float:
@@ -290,5 +291,5 @@ def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration
     except msgspec.ValidationError as error:
         raise ConfigError(f"invalid option of a job: {error}") from None
     if policy.retry < 0 or not 0 <= policy.jitter < math.inf:
-        raise ConfigError(f"invalid retry={policy.retry!r} or jitter={policy.jitter!r}: expected numbers from 0 on")
+        raise ConfigError(f"invalid retry={policy.retry!r} or jitter={policy.jitter!r}: expected non-negative numbers")
     return policy

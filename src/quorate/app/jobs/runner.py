@@ -1,7 +1,7 @@
-"""Starts the runs of one job in this worker, and keeps its record in step with them.
+"""Starts the runs of one job in this worker, and keeps its record up to date.
 
 A runner lives as long as its worker. Instances of the component are replaced and slots come and go, but the runner
-still knows which code is running, so it never starts a run beside itself.
+still knows which code is running, so it never executes the same run twice at once.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from quorate.app.model.state import State
 __all__ = ["Runner"]
 
 ERROR_MAX: Final = 2000
-"""The bytes that are kept of an error, so that a record full of them fits into every store."""
+"""Errors are truncated to this many bytes, so that a record full of errors fits into every store."""
 
 _log = logging.getLogger("quorate.app")
 
 
 @final
 class Runner:
-    """One job in one worker. ``on_wake`` is called when it needs a step before the time that it had named."""
+    """One job in one worker. ``on_wake`` is called when it needs a step earlier than it had scheduled."""
 
     def __init__(self, job: Job, facilities: Facilities, on_wake: Callable[[], None]) -> None:
         self.job: Final = job
@@ -73,7 +73,8 @@ class Runner:
         return not (self.owned is None or self.owned.closing or self._stepped_at <= self._clock.now() < self.due)
 
     def interrupt(self) -> None:
-        """Cancel the runs, so that another worker can repeat them. A thread goes on, and its outcome counts."""
+        """Cancel the runs so that another worker can retry them. A run in a thread continues, and its outcome
+        counts."""
         if not (self.job.runs_in_thread or self.is_interrupted):
             for task in self.tasks.values():
                 self.is_interrupted = True

@@ -1,4 +1,4 @@
-"""Gives the jobs in this worker's slots their steps, and keeps a slot here while a job runs in it."""
+"""Schedules the steps of the jobs in this worker's slots, and keeps a slot here while a job runs in it."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from quorate.errors import QuorateError
 __all__ = ["Scheduler"]
 
 POLL_SECONDS: Final = 0.5
-"""How soon the scheduler notices that the clock was set or that its worker leaves, and repeats a failed step."""
+"""How often the scheduler checks whether the clock was set or its worker is leaving, and retries a failed step."""
 STEP_SECONDS: Final = 30.0
 GRACE_SECONDS: Final = 5.0
-"""How long runs may go on in a worker that leaves or is drained."""
+"""How long runs may continue in a worker that is leaving or drained."""
 
 
 @final
@@ -57,13 +57,13 @@ class Scheduler:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether nothing happens until the next alarm. A test's clock may be about to run that alarm."""
+        """Whether the scheduler is idle until its next timer. A test's clock may be about to fire that timer."""
         is_busy = any(runner.tasks for runner in self.runners.values())
         return not (is_busy or self._stepping or self._changed.is_set())
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing runs or is due in the slots of this worker, and the alarm for the next time is set."""
+        """Whether nothing runs or is due in the slots of this worker, and the timer for the next due time is set."""
         return self.is_waiting and not any(runner.is_due for runner in self.runners.values())
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class Scheduler:
                     alarm.cancel()
 
     def _prepare_move(self, owned: OwnedSlot, is_leaving: bool) -> None:
-        """Wind the jobs of a slot down if the worker leaves. While a thread holds the slot, async jobs may go on."""
+        """Stop a slot's jobs if the worker is leaving. Async jobs continue while a job in a thread holds the slot."""
         runners, now = self._slots[owned.slot_id], time.monotonic()
         has_thread = is_leaving and any(runner.tasks and runner.job.runs_in_thread for runner in runners)
         for runner in runners:
