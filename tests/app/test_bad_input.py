@@ -204,7 +204,7 @@ def test_component_without_a_worker_is_named() -> None:
         async def ping(self) -> None: ...
 
     async def main() -> None:
-        with pytest.raises(ConfigError, match=r"the app empty does not run in this process"):
+        with pytest.raises(ConfigError, match=r"the app empty is not running in this process"):
             Lonely.at("a")
         async with quorate.aio.local() as client, other.connect(client):
             with pytest.raises(Unreachable, match="Lonely 'a': no worker of the app empty hosts Lonely"):
@@ -289,7 +289,7 @@ def test_declarations_are_checked() -> None:
     app = q.App("declared")
     with pytest.raises(ConfigError, match="invalid app name 'a b'"):
         q.App("a b")
-    with pytest.raises(ConfigError, match="does not say what its keys are"):
+    with pytest.raises(ConfigError, match="does not declare its key type"):
 
         @app.sharded()
         class NoKey(q.Component): ...  # type: ignore[type-arg]
@@ -327,7 +327,7 @@ def test_declarations_are_checked() -> None:
         @app.on("a*b")
         async def listen(value: int) -> None: ...
 
-    with pytest.raises(ConfigError, match="labels are a list, not 'gpu'"):
+    with pytest.raises(ConfigError, match="invalid labels 'gpu': expected a list"):
         app.run("quorate://127.0.0.1", labels="gpu")
 
 

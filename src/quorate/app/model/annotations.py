@@ -1,4 +1,4 @@
-"""What an annotation consists of: the members of its unions, the items of its containers, the fields of its records.
+"""Splits an annotation into the members of its unions, the items of its containers and the fields of its records.
 
 A *record* is a class with named fields: a dataclass, an attrs class, a struct, a pydantic model, a ``NamedTuple`` or a
 ``TypedDict``. This module looks only at types, so its results can be computed once.
@@ -102,7 +102,7 @@ def _substitute(annotation: Any, parameters: Sequence[Any], arguments: Sequence[
 
 
 def fields_of(annotation: Any) -> tuple[Field, ...]:
-    """Return the fields of a record, and nothing for another type."""
+    """Return the fields of a record, or an empty tuple for any other type."""
     cls = class_of(annotation)
     if not is_record(cls):
         return ()
@@ -159,7 +159,7 @@ def _untyped_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
 
 def parts(annotation: Any, *, into_records: bool = True) -> Iterator[tuple[list[Any], bool]]:
     """Yield the members at each place in an annotation, and whether pydantic may decode that place."""
-    places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation has a hash
+    places, seen = deque([(annotation, False)]), list[tuple[Any, bool]]()  # not every annotation is hashable
     while places:
         place, is_pydantic = places.popleft()
         kinds = members(place)

@@ -19,7 +19,7 @@ def fingerprint(*parts: object) -> str:
 
 
 class CallId(msgspec.Struct, gc=False):
-    """Identifies an idempotent call, also when it is repeated.
+    """Identifies an idempotent call, and stays the same across retries.
 
     ``caller`` names the outermost caller, and after a slash the path of a nested call. ``number`` is that caller's
     number for the outermost call, and all its calls below ``lowest`` have been answered. Calls with an
@@ -32,7 +32,7 @@ class CallId(msgspec.Struct, gc=False):
     expires: float
     """Until when the outermost call may be repeated, in seconds of ``time.monotonic()``."""
     digest: bytes = b""
-    """Of the arguments, if a repetition could have other ones."""
+    """A hash of the arguments, if a retry could have different ones."""
     counts: dict[str, int] | None = None
     still_open: tuple[int, ...] = ()
     """The caller's first unanswered numbers, if a slow call holds ``lowest`` back. The calls between them are done."""
@@ -41,10 +41,10 @@ class CallId(msgspec.Struct, gc=False):
     is_for_message: bool = False
     """Whether the outermost call is a message."""
     request_digest: bytes = b""
-    """Of the arguments without generated values and last defaults, for an ``idempotency_key=``."""
+    """A hash of the arguments without generated values and trailing defaults, for an ``idempotency_key=``."""
 
     def nested(self, target: str) -> CallId:
-        """Return the id of the next call of one method of one key. A repetition derives the same ids."""
+        """Return the id of the next call of one method of one key. A retry derives the same ids."""
         counts = self.counts = self.counts or {}
         counts[target] = counts.get(target, 0) + 1
         root, _, path = self.caller.partition("/")

@@ -29,7 +29,7 @@ from quorate.app.model.fidelity import (
 __all__ = ["DECODING_ERRORS", "Checks"]
 
 DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
-"""Of the data, and of a type for which there is no decoder."""
+"""The errors raised for invalid data, and for a type that has no decoder."""
 _BUILT_IN: Final = (dict, list, tuple, set, frozenset)
 
 
@@ -103,7 +103,7 @@ class Checks:
     def _reader(self, annotation: Any) -> _Reader:
         try:
             return self._cached_reader(annotation)
-        except TypeError:  # Annotated with something that has no hash
+        except TypeError:  # Annotated with unhashable metadata
             return _Reader(self._codec, annotation)
 
     def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:

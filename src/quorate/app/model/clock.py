@@ -36,17 +36,17 @@ def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) 
 
 
 class Alarm(Protocol):
-    """A call that a clock will make."""
+    """A scheduled callback."""
 
     def cancel(self) -> None:
-        """Prevent the call."""
+        """Cancel the callback."""
 
 
 class Clock:
     """The system's clock. Tests replace it with one that they can advance."""
 
     can_jump = True
-    """Whether the time may be set without any alarm noticing, so that long waits have to read it again."""
+    """Whether the time may jump without affecting timers, so that long waits must read the clock again."""
 
     def now(self) -> float:
         """Return the seconds since 1970."""

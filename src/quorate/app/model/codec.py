@@ -114,7 +114,7 @@ class Codec:
     # Decoding
 
     def adapt(self, annotation: Any) -> Any:
-        """Return an annotation as msgspec has to see it."""
+        """Return the form of an annotation that is passed to msgspec."""
         named = [cls for cls in _named_classes(annotation) if models.is_pydantic(cls)]
         if not named:
             return annotation
@@ -150,10 +150,10 @@ class Codec:
         return self.decoder_for(type).decode(data)
 
     def decoder_for(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
-        """Return a decoder for a type that is used again and again."""
+        """Return a cached decoder for a type."""
         try:
             return self._cached_decoder(type)
-        except TypeError:  # Annotated with something that has no hash
+        except TypeError:  # Annotated with unhashable metadata
             return self.decoder(type)
 
     def convert(self, value: Any, type: Any) -> Any:
@@ -165,7 +165,7 @@ class Codec:
     def digest(self, value: Any, omit: models.Omit = models.is_excluded) -> bytes:
         """Return a short digest that is the same in every process, although the order of a set is not.
 
-        Digests are stored, so the one of a value must never change. ``omit`` leaves out fields inside models.
+        Digests are stored, so a value's digest must never change. ``omit`` leaves out fields inside models.
         """
         return hashlib.blake2b(self.encode(self._canonical(value, omit)), digest_size=8).digest()
 
@@ -225,7 +225,7 @@ def _factory_of(annotation: Any) -> Callable[[], Any] | None:
 
 
 def _accepts_plain_data(cls: type) -> bool:
-    """``object`` and ``Iterable`` do, for example."""
+    """Return whether plain data is an instance of a class, as it is of ``object`` and ``Iterable``."""
     try:
         return any(issubclass(plain, cls) for plain in (*SCALARS, list, dict))
     except TypeError:  # a Protocol
@@ -233,7 +233,7 @@ def _accepts_plain_data(cls: type) -> bool:
 
 
 def _named_classes(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
-    """Yield what an annotation names, also through ``type X = ...``. ``aliases`` are those on the way here."""
+    """Yield the classes in an annotation, expanding ``type X = ...``. ``aliases`` are already being expanded."""
     yield (origin := get_origin(annotation) or annotation)
     if type(origin).__name__ == "TypeAliasType" and origin not in aliases:  # typing_extensions has its own class
         yield from _named_classes(origin.__value__, (*aliases, origin))
@@ -269,7 +269,7 @@ def _missing(old: Any, new: Any) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _as_value_error() -> Iterator[None]:
-    """A converter or a validator may raise anything, and msgspec adds the position only to these two errors."""
+    """Turn the errors of converters and validators into ValueError, to which msgspec adds the position."""
     try:
         yield
     except (TypeError, ValueError):

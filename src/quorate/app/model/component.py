@@ -21,7 +21,7 @@ C = TypeVar("C", bound="Component[None]")
 
 
 class Home(Protocol):
-    """What a component asks of its activation."""
+    """The methods of an activation that its component uses."""
 
     def every(self, seconds: Duration, function: Callable[[], Awaitable[None]]) -> Alarm: ...
     async def remind(self, name: str, after: Duration | None, at: datetime | None) -> None: ...
@@ -41,7 +41,7 @@ class Component(Generic[K]):
     state: State
 
     schema: ClassVar[int] = 1
-    """Version of the stored state. Raise it with each change that old values do not fit."""
+    """Version of the stored state. Increase it whenever old values no longer fit the type."""
 
     __quorate__: ClassVar[Any] = None  # its Definition
     _activation: Home
@@ -49,7 +49,7 @@ class Component(Generic[K]):
     if not TYPE_CHECKING:  # for type checkers, components take no arguments
 
         def __new__(cls, *arguments: object, **named: object) -> Self:
-            """Create a component. Only the worker that owns the key does so, and unit tests, without a key."""
+            """Create a component. Only the key's owner does this, or a unit test, and neither passes a key."""
             if arguments or named:
                 key = ", ".join(map(repr, arguments)) or "KEY"
                 raise ConfigError(

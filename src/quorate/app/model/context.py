@@ -15,12 +15,12 @@ from quorate.app.model.extensions import Extensions
 __all__ = ["MAYBE", "Context", "Runtime", "current"]
 
 MAYBE: Final = "?"
-"""Prefix of a component in a chain that may not be waiting for the call, because a separate task made it."""
+"""Marks a component in a call chain that might not be waiting for the call, because a separate task made the call."""
 
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """What user code needs of the running app."""
+    """The parts of the running app that user code needs."""
 
     extensions: Extensions
     loop: asyncio.AbstractEventLoop

@@ -30,7 +30,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Declarer(NamedTuple):
-    """What a component knows of its app. ``runtime`` raises ConfigError if the app does not run in this process."""
+    """The app that declares a component. ``runtime`` raises ConfigError if the app is not running in this process."""
 
     name: str
     extensions: Extensions
@@ -238,4 +238,4 @@ def _key_type(cls: type[Any]) -> Any:
         for generic in getattr(base, "__orig_bases__", ()):
             if get_origin(generic) is Component and not isinstance(get_args(generic)[0], TypeVar):
                 return get_args(generic)[0] or type(None)
-    raise ConfigError(f"{cls.__name__} does not say what its keys are: write class {cls.__name__}(Component[str])")
+    raise ConfigError(f"{cls.__name__} does not declare its key type: write class {cls.__name__}(Component[str])")

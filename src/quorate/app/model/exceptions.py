@@ -1,4 +1,4 @@
-"""What user code raises: declared exceptions travel as themselves, and all others as ``CallFailed``."""
+"""Exceptions of user code. Declared ones reach the caller with their own class, and all others as ``CallFailed``."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ from quorate.limits import VALUE_BYTES_MAX
 __all__ = ["Exceptions", "is_prevention"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
-"""The attributes of a declared exception share one answer with its texts, and with those of a nested call."""
+"""The attributes of a declared exception must fit into one reply with its message, and with those of a nested call."""
 LOGGED_CHARACTERS_MAX: Final = 20_000
-"""Of the text of an exception. Writing megabytes to a log would keep the worker from all other work."""
+"""The limit for an exception's text in the log. Writing megabytes would block the worker."""
 TRACEBACKS_PER_SECOND: Final = 10
-"""For each class of exception. Formatting one takes longer than ten calls, so the rest are logged as one line."""
+"""The limit per exception class. Formatting a traceback costs more than ten calls, so further errors get one line."""
 OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 _VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 _NO_TEXT: Final = "(its __str__ raised too)"
@@ -60,9 +60,10 @@ _log = logging.getLogger("quorate.app")
 
 
 def is_prevention(error: BaseException) -> bool:
-    """Return whether an error says that user code could not do its work, and not that it has failed.
+    """Return whether user code was prevented from doing its work, as by an outage, rather than failing itself.
 
-    That depends on where the error began: a program may raise Quorate's errors too, or have classes of the same names.
+    That depends on where the error was raised: a program may raise Quorate's errors too, or have classes of the same
+    names.
     """
     if isinstance(error, CallFailed):  # of a nested call
         return error._is_prevented or not error._has_run
@@ -74,7 +75,7 @@ def is_prevention(error: BaseException) -> bool:
         return True
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
-    if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would be so again
+    if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would fail again
         return not isinstance(error, (RequestTimeout, LimitExceeded))
     return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
 
@@ -115,7 +116,7 @@ class Exceptions:
             raise error
         name, text = type(error).__name__, _text_of(error)
         failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
-        if isinstance(error, CallFailed):  # of a nested call; the next caller may know the class that this one does not
+        if isinstance(error, CallFailed):  # from a nested call; an outer caller may know its class
             failure.__cause__, failure._declared = error.original, error._declared
             failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
         else:
@@ -145,7 +146,7 @@ class Exceptions:
         return _text_of(error)
 
     def encode(self, error: BaseException) -> bytes:
-        """Return the bytes of a declared exception, and nothing for any other."""
+        """Return the bytes of a declared exception, or empty bytes for any other."""
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
@@ -164,10 +165,10 @@ class Exceptions:
         return data
 
     def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
-        """Yield ``attribute=source`` for each attribute or argument that its own name does not give the right type.
+        """Yield ``attribute=source`` for each attribute or argument whose type does not follow from its own name.
 
-        The source is another annotated name of the class, or ``module:class``. Hints travel among the names of classes,
-        where callers of Quorate 0.2 ignore them.
+        The source is another annotated name of the class, or ``module:class``. Hints are sent in the list of class
+        names, where callers of Quorate 0.2 ignore them.
         """
         types = self._types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
@@ -209,7 +210,7 @@ class Exceptions:
         self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw], hints: dict[str, str]
     ) -> Exception:
         base: Any = cls
-        while inspect.isfunction(base.__new__):  # one that is written in Python may need arguments
+        while inspect.isfunction(base.__new__):  # a __new__ written in Python may need arguments
             base = base.__base__
         error: Exception = base.__new__(cls)
         types = self._types_of(cls)
@@ -263,7 +264,7 @@ def _type_of(source: str, types: dict[str, Any]) -> Any:
 
 
 def _has_same_classes(value: Any, copy: Any) -> bool:
-    """Equal values may still differ in this way: a member of an ``IntEnum`` equals its number."""
+    """Return whether equal values also have the same classes. An ``IntEnum`` member equals its number."""
     ours, theirs = (Counter(map(type, contents(one, into_records=False))) for one in (value, copy))
     return ours == theirs
 

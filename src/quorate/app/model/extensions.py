@@ -1,4 +1,4 @@
-"""What an app adds to all of its calls: a codec, declared exceptions, middleware and observers."""
+"""The extensions that apply to all calls of an app: a codec, declared exceptions, middleware and observers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoi
 
 
 class CallInfo(msgspec.Struct, frozen=True):
-    """What middleware knows about an invocation.
+    """The description of an invocation that middleware receives.
 
     ``kind`` is "call", "read", "cast", "stream", "message", "reminder", "timer", "job", "broadcast" or "step".
     """
@@ -34,9 +34,9 @@ class CallInfo(msgspec.Struct, frozen=True):
 Proceed: TypeAlias = Callable[[], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[CallInfo, Proceed], Awaitable[Any]]
 Finish: TypeAlias = Callable[[BaseException | None], None]
-"""Called once when something has ended, with its error. It may run in another context than the beginning."""
+"""Called once when an observed operation ends, with its error. It may run in a different context than the start did."""
 Outgoing: TypeAlias = Callable[[], contextlib.AbstractContextManager[object]]
-"""Returns a block in which headers belong to one outgoing call."""
+"""Returns a context manager in which headers belong to one outgoing call."""
 
 
 def outcome_of(error: BaseException | None) -> str:
@@ -52,28 +52,28 @@ class Observer:
     """Base class of metrics and tracing. The methods run in the event loop, and must not raise."""
 
     def invoke(self, call: CallInfo) -> Finish | None:
-        """An invocation begins in the current context. It ends with its answer, which follows its commit."""
+        """Called when an invocation starts in the current context. It ends with its reply, which follows its commit."""
         return None
 
     def commit(self, component: str) -> Finish | None:
-        """The current invocation hands changes to the store."""
+        """Called when the current invocation submits changes to the store."""
         return None
 
     def send(self, kind: str, component: str, method: str) -> contextlib.AbstractContextManager[Outgoing]:
-        """Return a block that lasts as long as an outgoing call. Only observers that add headers are asked."""
+        """Return a context manager that spans an outgoing call. Called only on observers that add headers."""
         return contextlib.nullcontext(contextlib.nullcontext)
 
     def inject(self, headers: dict[str, str]) -> None:
         """Add headers to an outgoing call or message."""
 
     def resume(self, headers: Mapping[str, str]) -> None:
-        """The current context goes on with work that began under these headers, such as the run of a workflow."""
+        """Called when the current context resumes work that started with these headers, such as a workflow run."""
 
     def count(self, event: str, component: str) -> None:
-        """An event has occurred, such as "activated", "slot_taken", "slot_moved", "interrupted" or "dropped"."""
+        """Count an event, such as "activated", "slot_taken", "slot_moved", "interrupted" or "dropped"."""
 
     def late(self, kind: str, component: str, seconds: float) -> None:
-        """A reminder, message or job is handled this long after it was due."""
+        """Record that a reminder, message or job is handled this long after it was due."""
 
 
 @final
@@ -105,7 +105,7 @@ class Extensions:
         return proceed()
 
     def observe(self, call: CallInfo) -> list[Finish]:
-        """Tell the observers that an invocation begins."""
+        """Notify the observers that an invocation starts."""
         finishes: list[Finish] = []
         if self.hidden and (call.component, call.method) in self.hidden:
             return finishes

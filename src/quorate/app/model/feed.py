@@ -40,7 +40,7 @@ class Feed(Generic[T]):
             raise InvalidArgument(f"invalid overflow={overflow!r}: expected 'error' or 'drop'")
         self._limit = limit
         self._drops = overflow == "drop"
-        self._subscribers: weakref.WeakSet[_Subscriber[T]] = weakref.WeakSet()  # a stream leaves by ending
+        self._subscribers: weakref.WeakSet[_Subscriber[T]] = weakref.WeakSet()  # ended streams drop out
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
@@ -50,7 +50,7 @@ class Feed(Generic[T]):
         return len(self._subscribers)
 
     def subscribe(self, *first: T) -> AsyncIterator[T]:
-        """Return an iterator over ``first``, such as the current state, and all that is published from now on."""
+        """Return an iterator over ``first``, such as the current state, and all values published from now on."""
         self._loop = asyncio.get_running_loop()
         subscriber = _Subscriber(copy.deepcopy(first))
         self._subscribers.add(subscriber)
@@ -59,7 +59,7 @@ class Feed(Generic[T]):
         return subscriber
 
     def publish(self, value: T) -> None:
-        """Give a copy of a value to all subscribers. Call it after the write, so that streams wait for the commit."""
+        """Send a copy of a value to all subscribers. Call it after the write, so that streams wait for the commit."""
         if self._loop is None or not self._subscribers:
             return
         value = copy.deepcopy(value)
@@ -77,7 +77,7 @@ class Feed(Generic[T]):
             subscriber.changed.set()
 
     def close(self) -> None:
-        """End the iterations after their buffered values, also those that begin later."""
+        """End all current and future iterations after their buffered values."""
         self._is_closed = True
         if self._loop is not None and asyncio._get_running_loop() is not self._loop:
             self._loop.call_soon_threadsafe(self.close)

@@ -1,4 +1,4 @@
-"""Compares a value with its decoded copy, so that a sender can refuse a value that would arrive as another one.
+"""Compares a value with its decoded copy, so that a sender can refuse a value that would arrive changed.
 
 Not every difference is a change. A ``dict`` passed for a dataclass is converted as the annotation asks, ``Any`` arrives
 as plain data, and validators may rewrite a field. A change is a value that has a declared type and still loses it, or a
@@ -30,7 +30,7 @@ _COLLECTIONS: Final = (list, tuple, deque, set, frozenset)
 
 
 def may_change(annotation: Any) -> bool:
-    """Return whether a value of this type can arrive as another one. Values of all other types need no check."""
+    """Return whether a value of this type can arrive changed. Values of all other types need no check."""
     for kinds, is_pydantic in parts(annotation):
         classes = [class_of(kind) for kind in kinds if kind is not types.NoneType]
         if is_pydantic and len(classes) > 1 and not all(cls in SCALARS or cls is Literal for cls in classes):
@@ -43,12 +43,12 @@ def may_change(annotation: Any) -> bool:
 
 
 def has_defaultdict(annotation: Any) -> bool:
-    """Return whether equality is not enough for a type: it ignores the factory of a ``defaultdict``."""
+    """Return whether a type contains a ``defaultdict``, whose factory ``==`` ignores."""
     return any(class_of(kind) is defaultdict for kinds, _ in parts(annotation) for kind in kinds)
 
 
 def has_untyped_parts(annotation: Any) -> bool:
-    """Return whether a type accepts anything somewhere, so that reading a value as that type proves little."""
+    """Return whether some part of a type accepts any value, so that reading a value as that type proves little."""
     untyped = (Any, object, dict, list, tuple, set, frozenset)
     return any(kind in untyped or isinstance(kind, TypeVar) for kinds, _ in parts(annotation) for kind in kinds)
 
@@ -91,7 +91,7 @@ def has_moved_keys(value: Any) -> bool:
 
 
 def find_changes(value: Any, copy: Any, annotation: Any) -> Iterator[str]:
-    """Describe each part of a value that its copy has changed, with advice. The texts show no data."""
+    """Describe each difference between a value and its copy, with advice. The messages contain no user data."""
     return _changes(value, copy, members(annotation))
 
 
@@ -115,7 +115,8 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
         is_tuple = isinstance(copy, tuple)
         items = _item_kinds(kinds, 0)
         if not is_tuple and sorted(map(id, map(type, value))) == sorted(map(id, map(type, copy))):
-            value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))  # as validators may
+            # Validators may reorder a list, so pair the items by type.
+            value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))
         for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
             changes = list(_changes(item, copied, _item_kinds(kinds, position) if is_tuple else items))
             if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
@@ -148,7 +149,7 @@ def _changed_fields(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
 
 
 def _is_computed(record: Any, field: Field) -> bool:
-    """Return whether ``__post_init__`` sets a field: it names the field, or has left another value than the default."""
+    """Return whether ``__post_init__`` sets a field: it names the field, or the value is not the default."""
     code = getattr(getattr(record, "__post_init__", None), "__code__", None)
     if code is None:
         return False

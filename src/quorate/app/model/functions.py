@@ -1,4 +1,4 @@
-"""Calls a function of the user, whether it is ``async def`` or plain ``def``."""
+"""Calls a user's function, whether it is ``async def`` or plain ``def``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def call_function(function: Callable[..., Any], /, *arguments: Any, **name
 
 
 async def resolve(result: Any) -> Any:
-    """Await a result for as long as it is awaitable, as it is behind a decorator that does not know coroutines."""
+    """Await a result for as long as it is awaitable, which a decorator that is unaware of coroutines requires."""
     while inspect.isawaitable(result):
         result = await result
     if inspect.isasyncgen(result) or inspect.isgenerator(result):

@@ -1,4 +1,4 @@
-"""Headers: short texts that travel with calls, nested calls and messages."""
+"""Headers: short strings that travel with calls, nested calls and messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HEADER_BYTES_MAX: Final = 8192
 """The size of all names and values together."""
 TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage")
 TRACE_BYTES_MAX: Final = 16384
-"""These have room of their own, because the W3C allows 8,192 bytes of baggage alone."""
+"""Trace headers have a separate limit, because the W3C allows 8,192 bytes of baggage alone."""
 
 current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)
 
@@ -34,7 +34,7 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
     a trace do not count toward that.
     """
     merged = {**(current_headers.get() or {}), **values}
-    if values:  # reading never fails, although a propagator may have added to full headers
+    if values:  # reading never fails, although a propagator may have exceeded the limit
         trace: dict[str, str] = {name: merged[name] for name in TRACE_HEADERS if name in merged}
         _check_size({name: value for name, value in merged.items() if name not in trace}, HEADER_BYTES_MAX)
         if not trace.keys().isdisjoint(values):

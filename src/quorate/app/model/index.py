@@ -26,7 +26,7 @@ NAME_BYTES_MAX: Final = 100
 
 
 class Searchable(Protocol):
-    """What a search needs of the :class:`Definition` of a component."""
+    """The parts of a component's :class:`Definition` that a search uses."""
 
     @property
     def name(self) -> str: ...
@@ -44,8 +44,8 @@ class Index(Generic[V]):
     """An index over the values of a sharded component: ``by_customer = q.Index(Record, lambda order: order.customer)``.
 
     ``function`` maps a value of ``type`` to a scalar, to a tuple of scalars, or to None for a key that is left out. It
-    must depend on the value alone. If it raises, the write is refused. Raise ``version`` whenever its results change
-    for stored values; the index is then built again while the app runs.
+    must depend on the value alone. If it raises, the write is refused. Increase ``version`` whenever its results change
+    for stored values; the index is then rebuilt while the app runs.
     """
 
     def __init__(self, type: type[V], function: Callable[[V], Term], *, version: int = 1) -> None:
@@ -131,7 +131,7 @@ class Matches(Listing[tuple[K, V]]):
 
     @property
     def cursor(self) -> str:
-        """Text with which ``find(cursor=)`` continues after the last match so far, also in another process."""
+        """A string that lets ``find(cursor=)`` continue after the last match so far, even in another process."""
         last = self._last
         return (self._query if last is None else self._query.after(last.term + last.key)).to_cursor()
 

@@ -1,4 +1,4 @@
-"""An iterator that serves ``async for`` in coroutines, and ``for`` in plain ``def`` methods."""
+"""An iterator that supports ``async for`` in coroutines, and ``for`` in plain ``def`` methods."""
 
 from __future__ import annotations
 

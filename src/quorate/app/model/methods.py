@@ -56,7 +56,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Mark(NamedTuple):
-    """What the decorator of a method says about it."""
+    """The kind and options that a decorator attaches to a method."""
 
     kind: Kind
     idempotent: bool = False
@@ -242,7 +242,7 @@ class Method(BaseMethod):
             for position, name in enumerate(self._names)
         ]
         self.signature = signature_of(described, codec)
-        """Travels with the arguments, so that another version of this method can tell what it would drop."""
+        """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records: Final = any(map(is_record, classes))
         self._has_factories: Final = any(
@@ -319,10 +319,10 @@ class Method(BaseMethod):
             _log.warning("%s drops %s: annotate it with a class that has them", self.shown, ", ".join(dropped[:10]))
 
     def request_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return a digest without what a repeated request need not share with the first, or nothing if that is all.
+        """Return a digest of the arguments that a repeated request must match, or empty bytes if it must match all.
 
-        These are fields that a model has generated, and last arguments with their defaults, which an older version
-        may not have.
+        The digest omits fields that a model has generated, and trailing arguments that have their default values, which
+        an older version may lack.
         """
         if not (self._has_factories or self._defaults):
             return b""

@@ -1,7 +1,7 @@
 """Resources: objects of a worker, such as connection pools, for its components, jobs and subscriptions.
 
-Annotations say what is needed. A resource that is provided under the same name comes first, and its type is not
-checked, so that a test can pass a fake. Otherwise the annotated class selects it.
+Annotations declare the resources that code needs. A resource provided under the same name takes precedence, and its
+type is not checked, so that a test can pass a fake. Otherwise the annotated class selects it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Provided: TypeAlias = Mapping[Any, object] | Iterable[object]
 _VALUES: Final = (
     msgspec.Struct, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, enum.Enum, uuid.UUID,
 )  # fmt: skip
-"""An attribute of such a type holds data, so no resource is missing if there is none for it."""
+"""An attribute of such a type holds plain data, so it does not require a resource."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -73,7 +73,7 @@ class _Supply:
 
 @final
 class Resources:
-    """The resources of one worker. Whatever ``provide=`` can fill is not taken from a lifespan."""
+    """The resources of one worker. Resources from ``provide=`` take precedence over those of lifespans."""
 
     def __init__(self) -> None:
         self._provided = _Supply()
@@ -210,7 +210,7 @@ def _assigned(code: object) -> Iterator[str]:
 
 
 def _resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
-    """Evaluate a postponed annotation. It stays text if only type checkers understand it."""
+    """Evaluate a postponed annotation. It stays a string if only type checkers understand it."""
     if isinstance(annotation, str):
         for text in annotation, annotation.partition("[")[0]:  # a class may be generic only in its stubs
             with contextlib.suppress(NameError, AttributeError, TypeError, SyntaxError):

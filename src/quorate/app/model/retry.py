@@ -44,7 +44,9 @@ class Retry:
         first = to_seconds(pause, "pause")
         longest = max(first, 60.0) if pause_max is None else to_seconds(pause_max, "pause_max")
         if attempts is None and not min(first, longest):
-            raise InvalidArgument("invalid pause=0 with attempts=None: the message would be tried without rest")
+            raise InvalidArgument(
+                "invalid pause=0 with attempts=None: the message would be retried in a busy loop; set a pause"
+            )
         object.__setattr__(self, "attempts", attempts)
         object.__setattr__(self, "pause", first)
         object.__setattr__(self, "pause_max", longest)

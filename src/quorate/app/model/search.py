@@ -1,4 +1,4 @@
-"""What a process asks of a worker to search an index or to list keys, and the cursor of a search. Pure."""
+"""The requests that search an index or list keys on a worker, and the cursor of a search. Pure."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
     start: bytes
     end: bytes
     family: bytes = b""
-    """That of the bounds, if there are any."""
+    """The type family of the bounds, if there are any."""
     reverse: bool = False
     build: str = ""
     """The build from which the earlier pages came."""
@@ -61,7 +61,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
         return cls(*index, first, first + (since or family or END), first + end, family, reverse)
 
     def after(self, position: bytes) -> Query:
-        """Return what is left after a position."""
+        """Return the rest of the query after a position."""
         return replace(self, end=position) if self.reverse else replace(self, start=position + b"\0")
 
     def to_cursor(self) -> str:
@@ -70,7 +70,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
         return base64.urlsafe_b64encode(data + zlib.crc32(data).to_bytes(4, "big")).decode().rstrip("=")
 
     def resume(self, cursor: str) -> Query:
-        """Return what is left of a search at a cursor, within the conditions of this query. Raises InvalidArgument."""
+        """Return the rest of a search from a cursor, within the conditions of this query. Raises InvalidArgument."""
         shown = f"{self.component}.{self.index}"
         try:
             data = base64.urlsafe_b64decode(str.strip(cursor) + "==")

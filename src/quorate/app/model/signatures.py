@@ -26,7 +26,7 @@ from quorate.mapping import models
 __all__ = ["dropped_arguments", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
-"""A longer default counts as none, because it would travel with every call."""
+"""A longer default is ignored, because it would be sent with every call."""
 _SET: Final = 1
 """The extension type of a default that is a set. Its items are sorted, because each process has its own order."""
 _PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
@@ -81,7 +81,7 @@ def _checksum(key: str | int) -> bytes:
 
 
 def _is_open(cls: Any) -> bool:
-    """Return whether a record may send other keys than those of its fields."""
+    """Return whether a record may send keys other than its field names."""
     decorators = getattr(cls, "__pydantic_decorators__", None)
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
     return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
@@ -98,7 +98,7 @@ def _is_root_model(cls: Any) -> bool:
 
 def _encode_default(field: Field, codec: Codec) -> bytes:
     data = b""
-    with contextlib.suppress(Exception):  # of a factory, or because the default has no encoding
+    with contextlib.suppress(Exception):  # the factory may raise, or the default may have no encoding
         default = field.factory() if field.factory and _is_constant(field.factory) else field.default
         if default is not NO_DEFAULT:
             try:
@@ -138,7 +138,7 @@ def _is_constructor(cls: Any) -> bool:
 
 
 def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
-    """Return what ``data`` has beyond the ``arguments`` that were decoded from it, and beyond the sender's defaults."""
+    """Return the parts of ``data`` that are missing from the decoded ``arguments``, except the sender's defaults."""
     records = _decode(signature)[1] if signature else []
     sender = _Sender(records, records[:1])
     dropped: list[str] = []
@@ -165,7 +165,7 @@ class _Sender(NamedTuple):
         return _Sender(self.records, [self.records[number] for number in numbers])
 
     def may_drop(self, key: str | int, sent: Any) -> bool:
-        """Return whether a value is the sender's default, or one that its version drops too, as that of a subclass."""
+        """Return whether a value is the sender's default, or one that the sender drops too, like a subclass's field."""
         if self.here and not any(record.may_send(key) for record in self.here):
             return True
         defaults = [entries[key].default for entries, _ in self.here if key in entries]
@@ -224,7 +224,7 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
 
 
 def _is_consumed(value: Any, sent: Any, key: Any) -> bool:
-    """Return whether a validator of a model uses a field that the model does not have, as one does after a renaming."""
+    """Return whether a validator of a model uses a field that the model does not have, such as a field's old name."""
     if not (models.is_model(type(value)) and value.__pydantic_decorators__.model_validators):
         return False
     try:

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class StateMap(ABC, Generic[T]):
-    """Values of one type by text keys. Each item is stored separately, so a write costs that item alone."""
+    """Values of one type by text keys. Each item is stored separately, so a write touches only that item."""
 
     @overload
     async def get(self, key: str) -> T | None: ...
@@ -34,7 +34,7 @@ class StateMap(ABC, Generic[T]):
 
     @abstractmethod
     async def clear(self) -> None:
-        """Delete all keys at once. Their room is freed in the background."""
+        """Delete all keys at once. Their space is freed in the background."""
 
     @abstractmethod
     def items(
@@ -42,8 +42,8 @@ class StateMap(ABC, Generic[T]):
     ) -> Listing[tuple[str, T]]:
         """Yield at most ``limit`` keys with a prefix and their values, sorted by key. They are read page by page.
 
-        ``after`` is the last key of an earlier listing: this one goes on behind it, which with ``reverse`` means with
-        lower keys. Use ``async for``, or ``for`` in a plain ``def`` method.
+        ``after`` is the last key of an earlier listing: this listing continues after it, or below it with ``reverse``.
+        Use ``async for``, or ``for`` in a plain ``def`` method.
 
         Raises Rejected if another call clears the map before the last page is read.
         """

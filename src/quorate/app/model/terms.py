@@ -1,7 +1,7 @@
 """Terms, which are the results of index functions, as bytes that sort as the values do in Python. Pure.
 
-A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, and then a form that is no
-prefix of another. Stored rows depend on these forms, so they must never change.
+A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, followed by a prefix-free
+encoding. Stored rows depend on these encodings, so they must never change.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FAMILIES: Final = {
     b"t": "a time",
     b"u": "a UUID",
 }
-"""Python can order two values exactly if they are of the same family."""
+"""Python can order two values if and only if they belong to the same family."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -75,7 +75,7 @@ def encode_part(value: Any) -> bytes:
 
 
 def parse_part(text: str, family: bytes) -> bytes:
-    """Return the bytes of a scalar that a person has typed. Raises ValueError."""
+    """Return the bytes of a scalar that the operator typed. Raises ValueError."""
     try:
         return encode_part(_PARSERS[family](text))
     except (ValueError, ArithmeticError) as error:

@@ -1,6 +1,6 @@
 """The context variable of running user code, for the modules that the compiled core imports.
 
-All others take it from ``context.py``, where it has a type.
+All other modules import it from ``context.py``, where it has a type.
 """
 
 from __future__ import annotations
