@@ -25,7 +25,7 @@ MISFITS_MAX: Final = 10
 
 
 class Misfit(msgspec.Struct, frozen=True):
-    """A key whose value an index cannot take. ``shown`` names it in messages."""
+    """A key whose value makes an index's function fail. ``shown`` names it in messages."""
 
     key: bytes
     shown: str
@@ -38,12 +38,12 @@ class Build(msgspec.Struct, frozen=True, omit_defaults=True):
     version: int
     state: Literal["waiting", "building", "complete", "removing"]
     id: str = ""
-    """That of the scan which builds or has built it. It is also the seal."""
+    """The id of the scan that builds or has built the index. It also serves as the seal."""
     misfits: tuple[Misfit, ...] = ()
     more_misfits: int = 0
 
     def with_misfits(self, misfits: Sequence[Misfit]) -> Build:
-        """Return the build with further misfits, of which it keeps only the first."""
+        """Return the build with these misfits added. It keeps the first few, and counts the rest."""
         both = (*self.misfits, *misfits)
         return replace(self, misfits=both[:MISFITS_MAX], more_misfits=self.more_misfits + len(both[MISFITS_MAX:]))
 
@@ -52,11 +52,11 @@ class Builds(msgspec.Struct, frozen=True, omit_defaults=True):
     """The indexes of a component that may have rows."""
 
     generation: int
-    """That of the app's store. After an import or a migration, nothing is known about the rows."""
+    """The generation of the app's store. After an import or a migration, nothing is known about the rows."""
     indexes: dict[str, Build] = {}
     scan: str = ""
     next: bytes | None = None
-    """The key at which the scan goes on, or None if there is no scan."""
+    """The key at which the scan continues, or None if there is no scan."""
     keys: int = 0
     """How many keys the scan has visited."""
 

@@ -4,7 +4,8 @@ Such a worker refuses to start if the stored declaration of a component differs 
 newer feature adds a marker to all declarations, which later workers ignore when they compare.
 
 Releasing the receipts of messages is such a feature, because older workers do not name the sender of a message. A new
-app begins with its first message. An app that has had older workers waits for an operator, so that it can roll back.
+app enables it with its first message. In an app that has had older workers, an operator must enable it, so that it can
+roll back.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Recent joins, losses and moves, as one process has seen them in the table. They are for people, not for verdicts."""
+"""Recent joins, losses and moves, as one process saw them in the table. They never affect the health status."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Event", "History"]
 
 EVENTS_MAX: Final = 50
 MOVES_SECONDS: Final = 1.0
-"""Slots move in hundreds, so the moves of this long a time are counted together."""
+"""Slots move by the hundred, so all moves within this interval are counted together."""
 
 
 class Event(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -48,7 +48,7 @@ class History:
         watcher.listen(self._changed)
 
     def add_earlier(self, events: Sequence[Event]) -> None:
-        """Put events that another process has seen before those that this one knows."""
+        """Prepend the events that another process saw before this history began."""
         since = min(self._started_at, self.events[0].at) if self.events else self._started_at
         earlier = [event for event in events if event.at < since]
         self.events = deque([*earlier, *self.events], maxlen=EVENTS_MAX)

@@ -17,7 +17,7 @@ __all__ = ["place_jobs", "without_outdated"]
 
 
 def without_outdated(component: str, candidates: list[Worker], cordons: Container[str]) -> list[Worker]:
-    """Leave out the workers that know only a part of the jobs of another one."""
+    """Leave out each worker whose jobs are a strict subset of another worker's."""
     known = {worker.name: frozenset(worker.offers[component].jobs) for worker in candidates}
     if not all(known.values()):
         return candidates

@@ -48,14 +48,14 @@ HANDOVER_SECONDS: Final = 5.0
 TOGETHER_SECONDS: Final = 0.001
 """How long a closed slot waits for others that are handed over with it."""
 PLAN_SECONDS: Final = 0.5
-"""How long a worker waits for the plan that gives it the slots which their owner hands over."""
+"""How long a worker waits for the plan that gives it the slots that are being handed over."""
 RETRY_SECONDS: Final = 0.1
 REPORT_SECONDS: Final = 1.0
-"""How long a worker waits for its successors before it says so."""
+"""How long a worker waits for its successors before it logs the delay."""
 FULL_SECONDS: Final = 1.0
-"""Pause of a worker that cannot own more slots."""
+"""How long a worker that cannot own more slots waits before it tries again."""
 SESSION_KEYS_MAX: Final = 100_000
-"""Highest value of the store's limit."""
+"""The highest value that the store accepts for its ``session_keys`` limit."""
 NAMES_MAX: Final = 1000
 """How many workers of one node can get a numbered name."""
 
@@ -168,7 +168,7 @@ class Membership:
                     return
             raise Rejected(f"{NAMES_MAX} workers run on {self.worker.node!r} already: give each a name of its own")
         # The name of a worker that has just died is free only after its session has expired. Consul takes up
-        # to twice the time to live for that, and then reserves the name for once more.
+        # to twice the time to live for that, and then reserves the name for one more time to live.
         deadline = time.monotonic() + self._ttl * (3.5 if self._client.capabilities.service == "consul" else 2)
         while not await self._register(session, msgspec.structs.replace(self.worker, leaving=False)):
             if time.monotonic() >= deadline:
@@ -227,7 +227,7 @@ class Membership:
         """Write or delete a row that is named after this worker, and disappears with its session."""
         session, key = self._session, prefix + self.worker.name
         if session is None:
-            raise SessionLost("the worker joins again")
+            raise SessionLost("the worker has lost its session and is rejoining")
         operation = op.delete(key) if value is None else op.put(key, value, owned=True)
         await commit_with_reserve(self._client.transaction().then(operation), session=session)
 
@@ -331,7 +331,7 @@ class Membership:
                 if await self._raise_limit(error):
                     continue
                 if any(worker.leaving for worker in self._watcher.table.workers.values()):
-                    with contextlib.suppress(QuorateError):  # then it waits for the next attempt
+                    with contextlib.suppress(QuorateError):  # the leaving worker then waits for the next attempt
                         await self._announce(session, full=revision)
                 await asyncio.sleep(FULL_SECONDS)
                 break  # the plan may give them to others in the meantime
@@ -436,7 +436,7 @@ class Membership:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _delete(self, epochs: Mapping[str, int], session: Session) -> dict[str, int]:
-        """Delete claims if all of them still have these epochs. Otherwise return those that have, and delete none."""
+        """Delete claims if all of them still have these epochs. Otherwise delete none, and return those that do."""
         committed = await (
             self._client.transaction()
             .when(*(op.create_revision(claim) == epoch for claim, epoch in epochs.items()))
@@ -479,13 +479,13 @@ class Membership:
                 self._claim(session, placer, slot_ids),
                 return_exceptions=True,
             )
-        taken = []
+        new_epochs = []
         for slot_id, epoch in epochs.items():
             owned = self._host.owned.get(slot_id)
             # A lower epoch is from a lost session, and this worker has not noticed the loss yet.
-            taken.append(owned.epoch if owned is not None and owned.epoch > epoch else 0)
+            new_epochs.append(owned.epoch if owned is not None and owned.epoch > epoch else 0)
         with contextlib.suppress(QuorateError):  # the former owner then deletes what is left of its claims
-            answer(Reply(message.id, msgspec.Raw(msgspec.msgpack.encode(taken))))
+            answer(Reply(message.id, msgspec.Raw(msgspec.msgpack.encode(new_epochs))))
 
     # Leaving
 

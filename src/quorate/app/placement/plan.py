@@ -47,7 +47,7 @@ class PlanWrite:
 
 @dataclass(slots=True)
 class Decisions:
-    """What to do now, and when to decide again if the table does not change before."""
+    """The actions to take now, and when to decide again unless the table changes first."""
 
     plans: list[PlanWrite] = field(default_factory=list)
     claims: list[list[SlotId]] = field(default_factory=list)
@@ -185,7 +185,7 @@ class Placer:
         return decisions
 
     def prepare(self, table: Table) -> bool:
-        """Do a part of the work for the next decisions. Returns False if there is no more to prepare.
+        """Precompute one component's targets for the next decisions. Returns False if there is no more to prepare.
 
         Planning 1,024 slots takes about a millisecond, and other tasks can run between the parts.
         """

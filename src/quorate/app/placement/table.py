@@ -26,19 +26,19 @@ from quorate.ring import SlotMap
 __all__ = ["LIVE", "Table", "Worker", "component_key"]
 
 FORMAT: Final = 2
-"""The version of stored state and of calls that messages, maps and the requests of operators need."""
+"""The format version of stored state and calls that messages, maps and operator requests require."""
 NEWEST_FORMAT: Final = 3
 """The version that this worker understands. Erasing, expiry and indexes need it."""
 RELEASES: Final = {2: "0.2", 3: "0.3"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items()}
-"""Ends the stored kind of a component that older workers must not host; see formats.py."""
+"""Appended to the stored kind of a component that older workers must not host; see formats.py."""
 
 SECRET: Final = "secret"
 """The row with which the processes of an app authenticate each other. It is not a part of the table."""
 
 PLACES: Final = "places/"
-"""Begins the rows ``places/<component>/<node or worker>`` of daemons; see ``orphans.py``. Nor are they in the table."""
+"""The prefix of the daemons' rows ``places/<component>/<node or worker>``, outside the table; see ``orphans.py``."""
 
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
@@ -78,7 +78,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     session: int = 0
     format: int = 1
     orders_messages: bool = False
-    """Whether the worker understands ``Extra.after``, so that several messages of a pair may be on their way."""
+    """Whether the worker understands ``Extra.after``, so that several messages of a pair may be in flight."""
     version: str = ""
     """The version of the user's program, from ``App(version=)``."""
 
@@ -117,7 +117,7 @@ class Table:
         self.placement_changes = 0
         """Number of changes of anything but claims. Plans are computed again only when it has grown."""
         self._claims_by_key: dict[bytes, tuple[dict[Slot, Claim], Slot]] = {}
-        """Where the claim with a key belongs. Claims change in hundreds when a worker joins or dies."""
+        """The parsed key of each claim, cached because hundreds of claims change when a worker joins or dies."""
 
     @property
     def format(self) -> int:

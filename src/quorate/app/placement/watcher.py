@@ -26,7 +26,7 @@ class TableWatcher:
     def __init__(self, client: Client) -> None:
         self.table: Final = Table()
         self.outdated_by = ""
-        """Why the table cannot be read again, as after a restore of the cluster. Empty while it is followed."""
+        """Why the table cannot be read again, as after a restore of the cluster. Empty while the table is current."""
         self._client = client
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -77,7 +77,7 @@ class TableWatcher:
         try:
             self.table.delete(key)
         except ValueError as error:
-            _log.debug("ignored that the key %r was deleted, which could not be read: %s", key, error)
+            _log.debug("ignored the deletion of the unreadable key %r: %s", key, error)
 
     async def _watch(self) -> None:
         while True:
