@@ -239,7 +239,7 @@ async def test_arguments_that_differ_in_a_replay_leave_the_run_stuck(world, chan
 
     run = await world.run(script)
     await run.signal(world.Flow.go, None)
-    await world.assert_stuck(run, "do has other arguments than when it first ran")
+    await world.assert_stuck(run, "do has different arguments than when it first ran")
     assert world.log == ["a"]
 
 
@@ -254,7 +254,7 @@ async def test_open_call_whose_arguments_differ_does_not_run_twice(world):
     await world.gates["gate"].reached()
     await world.rig.crash(run)
     world.gates["gate"].open()
-    await world.assert_stuck(run, "has other arguments")
+    await world.assert_stuck(run, "has different arguments")
     assert await world.Stock.at("x").total() == 1
 
 

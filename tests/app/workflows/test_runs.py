@@ -116,7 +116,7 @@ async def test_crash_repeats_only_the_open_step_under_the_same_id(world):
     run = await world.start(script)
     await world.gates["gate"].reached()
     assert (await run.status()).steps == 1
-    with pytest.raises(RequestTimeout, match="it goes on"):
+    with pytest.raises(RequestTimeout, match="it is still running"):
         await run.result(timeout=0)
     await world.rig.crash(run)
     await world.gates["gate"].reached(2)

@@ -1,7 +1,7 @@
-"""One attempt at a step, a call or a read. It runs outside the turn of its key, and its verdict is an entry.
+"""One attempt at a step, a call or a read. It runs outside the turn of its key, and returns a journal entry.
 
-An entry with ``ended`` is an outcome. Any other one says when the next attempt is due, and the driver has the run's
-reminder wait for that time.
+An entry with ``ended`` is an outcome. Any other one says when the next attempt is due, and the driver sets the run's
+reminder to that time.
 """
 
 from __future__ import annotations
@@ -43,12 +43,15 @@ SHOWN_BYTES_MAX: Final = 2048
 """Longer arguments are not stored: a replay needs only their digest."""
 PREVENTED_SECONDS_MAX: Final = 10.0
 ALONE_SECONDS: Final = 5.0
-"""How long a suspect keeps the others waiting. A step may take minutes, and a worker may have hundreds."""
+"""How long a step that is suspected of crashing its worker runs alone before the next suspect may start.
+
+A step may take minutes, and a worker may have hundreds.
+"""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 
 class Site(NamedTuple):
-    """Where the attempts of one loaded run take place. ``store`` writes the entry of a step that is still open."""
+    """The context that the attempts of one loaded run share. ``store`` writes the entry of an open step."""
 
     engine: Engine
     replay: Replay
@@ -82,17 +85,17 @@ class Attempt:
         return f"{self._site.incarnation}-{fingerprint(self.step.key)[:16]}"
 
     def interrupt(self) -> None:
-        """End the user's code or the wait for an answer. A thread goes on, and the attempt waits for it."""
+        """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
         if self._task is not None:
             self._task.cancel()
 
     def stop(self) -> None:
-        """End the attempt without a verdict, because the run leaves this worker or is stuck."""
+        """End the attempt without a result, because the run is leaving this worker or is stuck."""
         self._is_stopped = True
         self.interrupt()
 
     async def run(self) -> bool:
-        """Make the attempt, and return whether ``entry`` has its verdict. Raises if the run's own store fails."""
+        """Make the attempt, and return whether ``entry`` has its result. Raises if the run's own store fails."""
         step, entry = self.step, self.entry
         if not (self._is_stopped or step.is_abandoned or entry.error):
             self._task = asyncio.current_task()
@@ -114,7 +117,7 @@ class Attempt:
             entry.ended, entry.epoch, entry.is_alone = self._site.engine.clock.now(), 0, False
         return entry.ended is not None or entry.until is not None
 
-    # Verdicts
+    # Results
 
     def _succeed(self, value: bytes) -> None:
         if len(value) > self._site.value_max:
@@ -174,13 +177,13 @@ class Attempt:
                 entry.epoch, entry.is_alone = 0, False
 
     async def _begin_trial(self, stack: contextlib.AsyncExitStack) -> bool:
-        """Store the mark that shows this attempt if it ends the worker, and return whether it may run."""
+        """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
         site, entry, trials = self._site, self.entry, self._site.engine.host.trials
         trial = (
             "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
         )
         if trial == "fail":
-            entry.epoch = 0  # it stays a suspect, so that each further death counts
+            entry.epoch = 0  # it stays a suspect, so that each further crash counts
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
         while trial == "run alone":
@@ -285,7 +288,7 @@ class Attempt:
             self._receive(answer)
 
     async def _skip(self, error: Error) -> None:
-        """Make sure that the call cannot take effect later, unless it has. The receiver keeps the error."""
+        """Make sure that the call cannot take effect later, unless it already did. The receiver stores the error."""
         self._task = None
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
@@ -326,7 +329,7 @@ class Attempt:
             extra.inherited = int(self.is_inherited or self.entry.prevented > 0 or self._has_lost_worker())
 
         def doubt(answer: object) -> None:
-            extra.inherited |= isinstance(answer, QuorateError)  # the receiver may have died of this call
+            extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver
 
         return bytes(await engine.caller.send(reference, method, call, doubt))
 

@@ -1,4 +1,4 @@
-"""The hidden component of a workflow. Its keys are the ids of the runs, and its methods only store and wake."""
+"""The hidden component of a workflow. Its keys are run ids, and its methods only store changes and wake the driver."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Page(msgspec.Struct):
 
 @contextlib.contextmanager
 def _refusing() -> Iterator[None]:
-    """Let an error reach the caller as itself."""
+    """Pass these errors to the caller unchanged, instead of as CallFailed."""
     try:
         yield
     except (InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported) as error:
@@ -68,7 +68,7 @@ def _refusing() -> Iterator[None]:
 
 
 class Runs(Component[str]):
-    """One run, as other processes reach it. Each workflow has a subclass with a ``start`` for its input."""
+    """The remote interface of one run. Each workflow has a subclass with a ``start`` for its input."""
 
     schema = VERSION
     by_status = Index(Record, lambda record: (record.status, record.started))
@@ -88,7 +88,7 @@ class Runs(Component[str]):
                 await stored.load()
             except QuorateError as error:
                 raise Refused(error) from None
-            if not self._is_loaded:  # a stream runs beside calls
+            if not self._is_loaded:  # a stream runs concurrently with calls
                 self._stored, self._is_loaded = stored, True
                 self._activation._needs_hook = False  # only a loaded run needs on_deactivate()
         return self._stored
@@ -111,10 +111,10 @@ class Runs(Component[str]):
         elif stored.record.status != "stuck" or stored.record.epoch != self.epoch:
             if self._driver is None:
                 if self.engine.failing_since is not None:
-                    await stored.save()  # if this fails too, the reminder pauses, and nothing is replayed in vain
+                    await stored.save()  # if this fails too, the reminder backs off before a useless replay
                 driver = self._create_driver()
                 try:
-                    await driver.load()  # here, so that the trial of the reminder covers code that ends the worker
+                    await driver.load()  # here, so that the trial of the reminder covers code that crashes the worker
                 except BaseException:
                     driver.unload()
                     raise
@@ -133,7 +133,7 @@ class Runs(Component[str]):
                 waiter.set_result(None)
 
     async def _wake(self, **fields: Any) -> None:
-        """Change the record, and have the run look at the change. A stuck run stays as it is."""
+        """Change the record, and notify the run's driver. A stuck run stays as it is."""
         await self._stored.save(is_waiting=False, **fields)
         if self._driver is None and self._stored.record.status == "running":
             self._driver = self._create_driver()
@@ -180,7 +180,7 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def cancel(self) -> None:
-        """Store a cancel."""
+        """Store a cancellation request."""
         record = await self._record()
         if record.ended is None and not record.cancel:
             await self._wake(cancel="requested")
@@ -193,7 +193,7 @@ class Runs(Component[str]):
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[Entry]:
-        """Yield the last entry, or after some seconds an open one whose name says what the run does."""
+        """Yield the run's final entry, or after ``seconds`` an open entry whose name describes the run's state."""
         if has_waited := (await self._record()).ended is None:
             waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines
             waiters = self._waiters = self._waiters or set()
@@ -208,9 +208,9 @@ class Runs(Component[str]):
         if record.ended is not None:
             yield await self._stored.outcome()
             if has_waited and not self._waiters and len(self._activation._streams) == 1:
-                self._activation._fail()  # it is rarely asked for again, and young objects are cheap to collect
+                self._activation._fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
-            doing = "it is stuck" if record.status == "stuck" else "it goes on"
+            doing = "it is stuck" if record.status == "stuck" else "it is still running"
             yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
     # For other runs
@@ -262,7 +262,7 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def terminate(self) -> None:
-        """End the run without any of its code, and without compensations."""
+        """End the run without running any of its code or compensations."""
         await self._record(is_running=True)
         if self._driver is not None:
             self._driver.conclude()

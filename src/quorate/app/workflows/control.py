@@ -42,12 +42,12 @@ class StepReport(msgspec.Struct, frozen=True):
     line: str
     is_compensation: bool
     started: datetime
-    """Of the last attempt, or of the wait."""
+    """The start of the last attempt, or of the wait."""
     ended: datetime | None
     until: datetime | None
     attempts: int
     failures: tuple[AttemptReport, ...]
-    """The last ten."""
+    """The last ten failed attempts."""
     arguments: Any
     """None for a wait, and for arguments of over 2 KiB."""
     value: Any
@@ -72,7 +72,7 @@ def workflows_of(table: Table) -> list[str]:
 
 
 async def read_journal(reference: Any) -> tuple[Journal, dict[str, Entry]]:
-    """Return all that is stored of a run, and the attempts and waits that are under way."""
+    """Return the stored journal of a run, and the attempts and waits that are under way."""
 
     def read(after: str | None) -> Any:
         return reference.caller.call(reference, reference.definition.methods["entries"], (after,), {})
@@ -142,7 +142,7 @@ class RunControl:
         await self._at(workflow, id, idempotency_key).signal({"name": name}, value)
 
     async def cancel(self, workflow: str, id: str) -> None:
-        """Have Canceled raised in a run. A stuck run keeps the cancel until it is resumed."""
+        """Raise Canceled inside a run. For a stuck run, the request stays pending until the run is resumed."""
         await self._at(workflow, id).cancel()
 
     async def resume(self, workflow: str, id: str) -> None:
@@ -150,7 +150,7 @@ class RunControl:
         await self._at(workflow, id).resume()
 
     async def end(self, workflow: str, id: str) -> None:
-        """End a run as "canceled", without any of its code and without compensations."""
+        """End a run as "canceled", without running any of its code or compensations."""
         await self._at(workflow, id).terminate()
 
 

@@ -1,13 +1,13 @@
-"""Takes one loaded run forward, until it waits, is stuck or has ended.
+"""Advances one loaded run until it waits, is stuck or has ended.
 
 ::
 
     replay ──▶ new steps ──▶ attempts ──▶ commit ──▶ outcomes ──▶ replay
                  signals, timers, cancel ──┘
 
-The driver alone gives outcomes their positions, and the code sees one only after its commit. The outcome of a single
-step is a write of one entry. Anything else is a transaction in the key's turn, so it never overlaps a signal or a
-cancel. A run that has work to do keeps the reminder ``RUNNING``, by which the next owner of its slot finds it.
+Only the driver assigns positions to outcomes, and the code sees an outcome only after its commit. The outcome of a
+single step is a write of one entry. Anything else is a transaction in the key's turn, so it never overlaps a signal or
+a cancel. A run that has work to do keeps the reminder ``RUNNING``, by which the next owner of its slot finds it.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ PASS_OUTCOMES: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
-"""A run with a longer journal stays loaded this long, so that a stream of signals does not replay it for each."""
+"""A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
 WAITS_SHOWN: Final = 5
 OTHER_ENTRIES: Final = 6
-"""What a commit may hold besides the entries of attempts: a wait, its signal, two reminders and two index rows."""
+"""The other rows that a commit may hold besides attempts: a wait, its signal, two reminders and two index rows."""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 _log = logging.getLogger("quorate.app")
@@ -54,7 +54,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class _Hold(Invocation):
-    """Keeps a key active as an open stream does, and learns as a stream does that the key is deactivated."""
+    """Acts as an open stream: it keeps its key active, and is notified when the key is deactivated."""
 
     def __init__(self, on_end: Callable[[], None]) -> None:
         super().__init__("hook", "run", None)
@@ -101,7 +101,7 @@ class Driver:
     # For the component
 
     def start(self, input: Entry | None = None) -> None:
-        """Go on in the background: with the input of a run that is being started, or else with the journal."""
+        """Drive the run in the background, from ``input`` if the run is new, and otherwise from its journal."""
         self._engine.busy[self] = None
         self._hold = _Hold(self._close)
         self._activation._streams[self._hold] = None
@@ -109,7 +109,7 @@ class Driver:
         self.task = self._engine.facilities.tasks.start(self._drive(input))
 
     def poke(self, *, has_timer_fired: bool = False) -> None:
-        """Look at signals, children, the cancel and the time, after the running call has been committed."""
+        """Check for signals, outcomes of children, a cancellation and timers once the running call has committed."""
         self._is_poked, self._is_at_rest = True, False
         self._has_timer_fired |= has_timer_fired
         self._wake()
@@ -129,9 +129,9 @@ class Driver:
         self.stop()
 
     def _close(self) -> None:
-        """The key is being deactivated. Running attempts may finish, unless their outcomes could not be stored."""
+        """Handle the key's deactivation. Running attempts may finish, unless their outcomes could not be stored."""
         self._is_closing = True
-        if self._queued is not None:  # its turn never comes
+        if self._queued is not None:  # the queued transaction will never run
             self._queued.fail(Moved("the key is being deactivated"))
         if self._stored.state.refusal is not None:
             self.stop()
@@ -176,7 +176,7 @@ class Driver:
         self.replay.begin(input)
 
     async def load(self) -> None:
-        """Replay the journal. The caller has the turn of the key."""
+        """Replay the journal. Must run in a turn of the key."""
         record = self._stored.record
         async with self._engine.loading:
             entries = {key: entry async for key, entry in self._stored.journal.items()}
@@ -189,10 +189,10 @@ class Driver:
         self.children.update((key[len(CHILD) :], entry) for key, entry in entries.items() if key.startswith(CHILD))
         if record.epoch != self._site.epoch and not record.is_waiting and not self._is_poked:
             self._inherited = set(self.replay.steps)
-        self._is_active = False  # so a store that takes no writes cannot have a step run again and again
+        self._is_active = False  # forces a write first, so steps are not repeated while the store refuses writes
 
     def unload(self) -> Fault | None:
-        """Free the code of the run, and return the fault if that is impossible."""
+        """Unload the run's tasks, and return the fault if that is impossible."""
         if not self.is_loaded:
             return None
         self.is_loaded = False
@@ -335,7 +335,7 @@ class Driver:
                 self._engine.facilities.tasks.start(self._attempt(attempt))
 
     def _must_wait(self, step: Step, entry: Entry) -> bool:
-        """A cancel ends the pause before the next attempt, but not the one before the next skip."""
+        """Return whether a step must back off. A cancellation ends the pause before a retry, but not before a skip."""
         is_due = entry.until is None or entry.until <= self._engine.clock.now()
         return not is_due and (not step.is_abandoned or entry.error is not None)
 
@@ -357,7 +357,7 @@ class Driver:
             self._wake()
 
     def _report(self, entry: Entry) -> None:
-        """List a step under "what fails" until it has an outcome."""
+        """List a failing step among the worker's problems until it has an outcome."""
         problems, subject = self._engine.facilities.problems, (self._activation.owned, self._activation.key, entry.name)
         if entry.ended is None:
             problems.add(
@@ -447,7 +447,7 @@ class Driver:
         self.conclude()
 
     async def _make_progress(self, fields: dict[str, Any]) -> None:
-        """Store the outcomes that are ready, or that the run waits."""
+        """Store the outcomes that are ready, or record that the run is waiting."""
         replay, stored, record = self.replay, self._stored, self._stored.record
         outcomes, size, entries_max = [], 0, stored.state.key.slot.storage.store.entries_max
         if (event := await self._next_event(fields)) is not None:  # first, because another outcome may end its wait
@@ -490,7 +490,7 @@ class Driver:
         self._outcomes, self._is_active, self._is_at_rest = outcomes, not is_waiting, is_waiting
 
     async def _next_event(self, fields: dict[str, Any]) -> tuple[str, Entry] | None:
-        """Return the cancel, or the outcome of the wait that ended first."""
+        """Return the pending cancellation, or the outcome of the wait that ended first."""
         replay, stored, now = self.replay, self._stored, self._engine.clock.now()
         if stored.record.cancel == "requested" and not replay.is_ending:
             fields["cancel"] = "raised"
@@ -520,7 +520,7 @@ class Driver:
         elif step.kind == "sleep":
             entry.value = _NONE
         else:
-            entry.error = Error("WaitTimeout", f"{stored.state.key.shown} has waited in vain for {step.name}")
+            entry.error = Error("WaitTimeout", f"{stored.state.key.shown} timed out waiting for {step.name}")
         return step.key, entry
 
 

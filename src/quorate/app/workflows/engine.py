@@ -1,4 +1,4 @@
-"""What the runs of one worker share. A worker without workflows has no engine."""
+"""The state that the runs of one worker share. A worker without workflows has no engine."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Engine:
         return now + min(max(now - self.failing_since, RETRY_SECONDS), RETRY_SECONDS_MAX)
 
     def limits(self, program: Program, step: Step) -> list[asyncio.Semaphore]:
-        """Return what an attempt has to acquire: the ``concurrency=`` of its step, and a thread of its workflow."""
+        """Return the semaphores that an attempt needs: its step's ``concurrency=``, and its workflow's threads."""
         limits = []
         if step.policy.concurrency is not None:
             limits.append(self._limit(step.policy.function, step.policy.concurrency))

@@ -1,4 +1,4 @@
-"""How other code reaches a run: the handle that ``at()`` returns, and the signals that it sends."""
+"""The caller's side of a run: the handle that ``at()`` returns, and the signals that it sends."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Signal(Generic[T]):
 
 @functools.cache
 def _outcome_method(workflow: str) -> Method:
-    """Return the stream ``result`` as a read. Its only value is the answer, and it is repeated as a read is."""
+    """Return the stream ``result`` as a read. Its only value is the reply, and it is retried like a read."""
 
     async def outcome(seconds: float) -> Entry:
         raise NotImplementedError
@@ -136,7 +136,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("start", input)  # type: ignore[no-any-return]
 
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
-        """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends none.
+        """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends nothing.
 
         Raises InvalidArgument if the run does not exist or has ended, and Overloaded if 1,000 of these are unread.
         """
@@ -152,7 +152,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("signal", signal, value, idempotency_key=idempotency_key)  # type: ignore[no-any-return]
 
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Have Canceled raised in the run, once. Does nothing if it has ended, and raises if it does not exist."""
+        """Raise Canceled inside the run, once. Does nothing if it has ended, and raises if it does not exist."""
         return self._call("cancel")  # type: ignore[no-any-return]
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
@@ -162,7 +162,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.
 
-        Raises RequestTimeout if the run goes on after ``timeout``, and InvalidArgument if it does not exist.
+        Raises RequestTimeout if the run has not ended after ``timeout``, and InvalidArgument if it does not exist.
         """
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()

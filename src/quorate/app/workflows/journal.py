@@ -95,23 +95,23 @@ class Entry(msgspec.Struct, omit_defaults=True, gc=False):
     kind: Kind
     name: str
     started: float
-    """Of its last attempt, or of the wait."""
+    """The start of its last attempt, or of the wait."""
     line: str = ""
     digest: bytes = b""
     arguments: bytes = b""
-    """Only for operators, and empty if they are long."""
+    """Stored only for display to operators; empty if the arguments are long."""
     is_compensation: bool = False
     position: int = 0
     shares_commit: bool = False
-    """With the outcome before it, so the code had not seen that one when this one was stored."""
+    """Whether this outcome was committed together with the previous one, which the code had therefore not seen."""
     ended: float | None = None
     value: bytes = b""
     error: Error | None = None
     attempts: int = 0
-    """Those that count, which prevented ones do not."""
+    """The number of attempts, excluding prevented ones."""
     prevented: int = 0
     failures: tuple[Failure, ...] = ()
-    """The latest ones."""
+    """The most recent failures."""
     until: float | None = None
     """The time of the next attempt, or the end of the wait."""
     epoch: int = 0
@@ -135,9 +135,9 @@ class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     status: Status
     started: float
     digest: bytes
-    """Of the first input."""
+    """The digest of the first input."""
     epoch: int
-    """Of the owner that last ran it."""
+    """The epoch of the owner that last ran it."""
     headers: dict[str, str] | None = None
     steps: int = 0
     passed: int = -1
@@ -155,7 +155,7 @@ class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     reason: str = ""
     line: str = ""
     stuck_at: float | None = None
-    """Since when it is stuck. Only the status says whether it still is."""
+    """When the run became stuck. Only ``status`` says whether it is still stuck."""
 
 
 class Journal(msgspec.Struct, frozen=True):

@@ -52,13 +52,13 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
 
     def __init__(self, outer: asyncio.AbstractEventLoop, refuse: Callable[[str], object], seed: int) -> None:
         self.tasks: Final[dict[asyncio.Task[Any], None]] = {}
-        """Those that have not ended, in the order of their creation."""
+        """The unfinished tasks, in the order of their creation."""
         self.now = 0.0
         self.is_draining = self.is_quiet = False
         self.refuse = refuse
         self._outer = outer
         self._numbers = itertools.count(seed)
-        """They differ between runs, because asyncio keeps the tasks of all loops in one set."""
+        """The hashes of tasks. They differ between runs, because asyncio keeps the tasks of all loops in one set."""
         self._ready: deque[asyncio.Handle] = deque()
 
     def drain(self) -> None:
@@ -137,7 +137,7 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         task: asyncio.Task[Any]
         if self.tasks:
             task = _Task(next(self._numbers), coroutine, loop=self, **options)
-        else:  # that of run() is in no set with others, and asyncio is faster with its own class
+        else:  # the task of run() never shares a set with other tasks, and asyncio is faster with its own class
             task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
         task.add_done_callback(self.tasks.pop)

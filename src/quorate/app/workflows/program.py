@@ -33,7 +33,7 @@ _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
 class Policy(NamedTuple):
-    """What ``@step`` says about a method. ``function`` is the method itself, marked as a call."""
+    """The options of a ``@step``. ``function`` is the method itself, marked as a call."""
 
     function: Callable[..., Any]
     retry: Retry
@@ -82,7 +82,8 @@ class Program:
         """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
         method = self._methods.get(policy.function)
         if method is None:
-            name = self._policies.get(policy, policy.function.__qualname__)  # the latter is reached through super()
+            # The fallback is for steps called via super().
+            name = self._policies.get(policy, policy.function.__qualname__)
             method = self._methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
         return method
 
@@ -124,7 +125,7 @@ class Program:
     def digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
         parameters, has_defaults = _parameters(method)
-        if not (has_defaults or named) and SCALARS.issuperset(map(type, arguments)):  # the same digest, but sooner
+        if not (has_defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
             return (
                 blake2b(msgspec.msgpack.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
             )
@@ -141,7 +142,7 @@ class Program:
     def line_at(self, innermost: FrameType) -> str:
         """Return the line of the user's code that has led to a frame."""
         frame: FrameType | None = innermost
-        for _ in range(NEAR_FRAMES):  # each step asks, and is nearly always called by the workflow itself
+        for _ in range(NEAR_FRAMES):  # fast path: the workflow itself calls nearly every step
             if frame is None:
                 break
             if frame.f_globals.get("__name__") in self._modules:

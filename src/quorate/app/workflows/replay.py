@@ -1,6 +1,6 @@
 """Runs the code of one run against outcomes. It does no I/O: the driver, or a test, says what has happened.
 
-Each outcome is handed out alone, and the code then runs until all its tasks wait. So the same outcomes in the same
+Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
 order lead to the same steps, whether they are new or come from the journal.
 """
 
@@ -192,7 +192,7 @@ class Replay:
         self._drain()
 
     def replay(self, input: Entry, entries: Mapping[str, Entry]) -> Iterator[None]:
-        """Begin, and hand out the stored outcomes. Yields after each, so that the caller can do other work."""
+        """Start the run, and deliver the stored outcomes. Yields after each, so that the caller can do other work."""
         outcomes = sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
         self._stored = outcomes[-1][1].position if outcomes else 0
         self._last_commit = max((entry.position for _, entry in outcomes if not entry.shares_commit), default=0)
@@ -207,7 +207,7 @@ class Replay:
                 self._match(key, entry)
 
     def deliver(self, key: str, entry: Entry) -> None:
-        """Hand out an outcome that is durable, and run the code until it waits again."""
+        """Deliver a durable outcome, and run the code until it waits again."""
         self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
         if entry.kind == "cancel":
             self._cancel()
@@ -244,10 +244,10 @@ class Replay:
         return None if self.fault else step
 
     def refuse_arguments(self, step: Step) -> None:
-        """Make the run stuck, because a step has other arguments than it had."""
+        """Make the run stuck, because a step's arguments differ from those in the journal."""
         self.refuse(
-            f"{step.name} has other arguments than when it first ran: take random values from a @q.step and the time "
-            f"from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}",
+            f"{step.name} has different arguments than when it first ran: take random values from a @q.step and the "
+            f"time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}",
             step.line,
         )
 
@@ -301,7 +301,7 @@ class Replay:
                 return line
         return self.program.first_line
 
-    # The life of a run
+    # Executing run()
 
     async def _run(self, data: bytes) -> None:
         program, instance = self.program, self.instance
@@ -372,7 +372,7 @@ class Replay:
         await self.loop.create_future()
 
     def _warn_of_swallowing(self, line: str) -> None:
-        reason = "run() catches BaseException or CancelledError, and goes on while it is unloaded: raise it again"
+        reason = "run() catches BaseException or CancelledError, and continues while it is unloaded: raise it again"
         self.warning = self.warning or Fault(reason, line)
 
     def _prepare(
@@ -427,7 +427,7 @@ class Replay:
         return self._await(step)
 
     async def _follow(self, step: Step) -> None:
-        """Start a child, or ask one for its outcome. It is sent even if this run asks only after the retention."""
+        """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
         step.decode = msgspec.msgpack.decode
         if await self._await(step, asks_child=True) is not False:  # None: the child has been erased since
             self._children[f"{step.method.component}@{_address(step.reference)}"] = step.key
@@ -499,7 +499,7 @@ class Replay:
             raise
 
     def _abandon(self, step: Step) -> None:
-        """A wait just ends. Any other step stays open until the driver has settled it."""
+        """Abandon a step. A wait ends at once, and any other step stays open until the driver has settled it."""
         self.waits.pop(step.key, None)
         if step.key in self.steps and not step.is_abandoned:
             step.is_abandoned = True
@@ -530,7 +530,7 @@ class Replay:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
             if self.position < self._last_commit or self.position <= self._record.passed:
                 is_new = False
-            else:  # after the last commit, earlier code may have gone on without leaving a trace
+            else:  # after the last commit, the old code may have passed this point without storing anything
                 is_new = self.position > self._stored or name in self._record.known_patches
             self.patches[name] = is_new
             self.has_new_patches |= is_new

@@ -22,7 +22,7 @@ from quorate.limits import VALUE_BYTES_MAX
 __all__ = ["TIMER", "StoredRun"]
 
 TIMER: Final = b"quorate.timer"
-"""The reminder for the next sleep, timeout or retry, and after the end for the erase."""
+"""The reminder for the next sleep, timeout or retry. After the run has ended, it schedules the erasure."""
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 OVERHEAD_BYTES: Final = 64 << 10
@@ -35,7 +35,7 @@ class StoredRun:
     """The record of a run, its ``journal``, its unread signals, and the parents that wait for its outcome."""
 
     record: Record
-    """Only if the run exists."""
+    """Set only if the run exists."""
 
     def __init__(self, state: StateView, program: Program, clock: Clock) -> None:
         self.state: Final = state
@@ -63,7 +63,7 @@ class StoredRun:
             )
 
     async def save(self, **fields: Any) -> None:
-        """Change the record. The reminders follow it."""
+        """Change the record, and update the reminders to match."""
         old, new = self.record, msgspec.structs.replace(self.record, **fields)
         await self.state.put(new)
         if _needs_owner(new) != _needs_owner(old):
@@ -115,7 +115,7 @@ class StoredRun:
         return entry
 
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
-        """Store the outcome, and send it to a parent. If one is left, the timer is due at once."""
+        """Store the outcome, and send it to a parent. If more parents wait, the timer is due at once."""
         now = self._clock.now()
         self._outcome = Entry("end", END, now, ended=now, value=value, error=error)
         await self.write(END, self._outcome)
@@ -179,7 +179,7 @@ class StoredRun:
         """Store a signal, and return the new ``signals`` of the record. Raises Overloaded."""
         signals = self.record.signals
         first, end = signals.get(name, (0, 0))
-        if end - first >= UNREAD_MAX:  # for each name, so that no flood keeps out the signal that the run waits for
+        if end - first >= UNREAD_MAX:  # per name, so that other signals cannot crowd out the awaited one
             raise Overloaded(
                 f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some"
             )

@@ -1,4 +1,4 @@
-"""Counts the stuck runs of an app for its health. Any worker can, also one that lacks the code of a workflow."""
+"""Counts the stuck runs of an app for its health. This works on any worker, even without the workflow's code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What users write: the base class of workflows, and ``@step``."""
+"""The API for writing workflows: the base class of workflows, and ``@step``."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Workflow(Generic[In, Out]):
         current_replay("self.on_failure()").on_failure(method, arguments, named)
 
     def patched(self, name: str) -> bool:
-        """Return False for runs that had passed this place before it existed, and True for all others."""
+        """Return False for runs that passed this point before the patch existed, and True for all others."""
         return current_replay("self.patched()").patched(name)
 
     def restart(self, input: In) -> NoReturn:
