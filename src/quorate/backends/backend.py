@@ -91,7 +91,7 @@ class ServiceBackend:
 
     @property
     def background(self) -> BackgroundLoop:
-        self.reset_after_fork()  # the fork hook of a live ring runs before that of this module
+        self.reset_after_fork()  # a live ring's fork hook runs before this module's
         return self._link.background
 
     def status(self, timeout: float) -> Flow[dict[str, Any]]:

@@ -36,7 +36,7 @@ __all__ = ["ServiceSession"]
 
 PUTS_AT_ONCE: Final = 50
 PUT_BYTES_AT_ONCE: Final = 256 << 10
-"""The most puts of different callers, and their bytes, in one transaction."""
+"""The maximum number and total size of the puts that are batched into one transaction."""
 
 _ids = itertools.count(1)
 _log = logging.getLogger("quorate.backends")
@@ -97,7 +97,7 @@ class ServiceSession:
         self._activated: Reply[None] = Reply()
         self._process = os.getpid()
         self._session: Session | None = None
-        self._latest_deadline = math.inf  # the latest deadline, even if the session is renewed
+        self._latest_deadline = math.inf  # an upper bound that renewals cannot extend
         self._requests: deque[Request] = deque()
         self._current: dict[Request, Command] = {}  # commands that are being run
         self._idle = Slot(True)  # taken while commands are run
@@ -152,7 +152,7 @@ class ServiceSession:
         self._requests.append(request)
         if self.is_usable:
             self._start()
-        else:  # it has ended in between
+        else:  # the session has ended meanwhile
             self._refuse()
         return request
 
@@ -206,7 +206,7 @@ class ServiceSession:
         self._ttl = session.ttl
         mark = None if self._use is Use.READING else self._layout.mark(session.id)
         self.executor = executor = Executor(Transactions(session, mark, self._label), self._layout)
-        if self.state != "opening":  # it was closed in between
+        if self.state != "opening":  # the session was closed meanwhile
             executor.transactions.loss = self.loss
             session.close()
             return

@@ -49,7 +49,7 @@ class Entry:
     acquisition: int
     since_ms: int
     value: bytes
-    is_lost: bool  # then ``row`` is its marker
+    is_lost: bool  # if so, ``row`` is the entry's marker
     has_marker: bool
 
     @property

@@ -23,7 +23,7 @@ TLS_VARIABLES: Final = {
     },
     "etcd": {"ETCDCTL_CACERT": "ca", "ETCDCTL_CERT": "cert", "ETCDCTL_KEY": "key"},
 }
-"""The option that each variable sets. Of two variables for one option, the later one counts."""
+"""The option that each variable sets. Of two variables for one option, the later one wins."""
 ADDRESS_VARIABLES: Final = {"consul": "CONSUL_HTTP_ADDR", "etcd": "ETCDCTL_ENDPOINTS"}
 
 

@@ -67,7 +67,7 @@ class Executor:
                     return plan.result(done)
                 yield Pause(random.uniform(0, CONFLICT_SECONDS * min(attempt, 50)))
             elif attempt or not needs.keys:
-                # There is nothing to write, and the only row is as new as the request.
+                # There is nothing to write, and the only row came from a linearizable read.
                 return plan.result(Committed(fetched.revision))
         raise AssertionError("the loop has no end")
 

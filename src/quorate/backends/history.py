@@ -3,9 +3,9 @@
 Recipes repeatedly ask for all changes after revision N, but most services keep no history. So the client keeps one: a
 :class:`Mirror` follows a range while there are requests for it, and answers them from its events.
 
-A mirror starts with a state. A request for older events gets the answer that they are gone, and its caller reads the
-range again. This is not necessary if nothing has changed since then, or if the range is a single key of a
-service that reports only the latest state.
+A mirror starts with a state. A request for older events is told that they are gone, and its caller reads the range
+again. This is not necessary if nothing has changed since then, or if the range is a single key of a service that
+reports only the latest state.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from quorate.store.views import EventKind, WatchEvent
 __all__ = ["Change", "Floor", "Mirror", "key_events", "permit_events"]
 
 EVENTS_MAX: Final = 10_000
-"""The most events that a mirror keeps."""
+"""The maximum number of events that a mirror keeps."""
 
 MakeEvents = Callable[[dict[bytes, KeyRow], dict[bytes, KeyRow], int], list[WatchEvent]]
 """Returns the events between two states. The last argument is the revision of the second state."""
@@ -106,7 +106,7 @@ class Mirror:
         self._hidden = hidden  # the prefix of hidden keys
         self._turn = Turn()
         self._after = after  # the revision of the first request
-        self._highest_after = after  # of all requests
+        self._highest_after = after  # the highest revision of any request
         self._rows: dict[bytes, KeyRow] = {}
         self._revision = 0  # the revision of the state, or 0 before the first one
         self._since = 0  # all changes after this revision are known

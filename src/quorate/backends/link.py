@@ -1,4 +1,4 @@
-"""What all parts of a backend share: the service, and the loop for background work."""
+"""The state that all parts of a backend share: the service, and the loop for background work."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Link:
             raise Rejected("the client is closed")
 
     def at(self, when: float, call: Callable[[], Any]) -> None:
-        """Call at a time of ``time.monotonic()``, unless the client is closed by then."""
+        """Run a callback at a time of ``time.monotonic()``, unless the client is closed by then."""
         with contextlib.suppress(QuorateError):
             self.background.at(when, call)
 

@@ -157,7 +157,7 @@ class Permits:
             if done.revision:
                 return _result(Status.OK, done.revision, len(revoked))
 
-    # Queries. They may run beside a command.
+    # Queries. They may run concurrently with a command.
 
     def holder(self, name: bytes, token: int, until: float) -> Flow[KeyRow | None]:
         """Return the entry that holds a permit with this token. It holds the permit as long as it exists."""
@@ -240,7 +240,7 @@ class Permits:
         """Remove the lost entries of a directory on which no client still relies. Return the other rows."""
         for lost in lost_entries(rows):
             entries = entries_of(rows, lost.row.key)
-            was_held = lost in entries[: holders_in(entries)]  # entries only move forward, so the others never were
+            was_held = lost in entries[: holders_in(entries)]  # entries only advance, so later ones were never held
             with contextlib.suppress(NotHappened, Indeterminate):  # the entry keeps its place until the next attempt
                 if not isinstance(self._session, MarkingSession) or (
                     yield self._session.remove_marker(lost.row, lost.session, was_held=was_held)

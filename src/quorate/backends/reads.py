@@ -39,7 +39,7 @@ class Reads:
     ) -> Flow[Rows]:
         if not keys_only and (page := self._link.service.page_rows):
             limit = min(limit or page, page)
-        floor = self._floor.revision  # first, because the answer may be from before a later restore
+        floor = self._floor.revision  # read first: a restore may happen during the request
         fetched = yield from self._range(start, end, limit, local, timeout, keys_only)
         return Rows([key_value(row) for row in fetched.rows], fetched.more, max(fetched.revision, floor))
 

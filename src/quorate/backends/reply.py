@@ -26,14 +26,14 @@ __all__ = ["Reply", "carry", "failed", "no_pause", "settled"]
 T = TypeVar("T")
 
 SIGNAL_SECONDS: Final = 0.2
-"""The longest wait for a lock of Python. It misses a signal that reaches another thread, or arrives just before the
-wait. Without the GIL, that happens to many signals on a busy machine."""
+"""The longest single wait on a Python lock. Such a wait misses a signal that reaches another thread, or arrives just
+before the wait. Without the GIL, that happens to many signals on a busy machine."""
 
 _log = logging.getLogger("quorate.backends")
 
 
 class Reply(Generic[T]):
-    """The answer to a request. The first value or error counts.
+    """The answer to a request. The first value or error wins.
 
     After ``timeout`` seconds, waiting callers settle it by :meth:`expire`.
 

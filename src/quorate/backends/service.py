@@ -32,7 +32,7 @@ __all__ = [
 ]  # fmt: skip
 
 DELETE_ROWS: Final = 10_000
-"""The most keys of a range that one command deletes, as in a Quorate cluster."""
+"""The maximum number of keys that one command deletes, as in a Quorate cluster."""
 RETRY_SECONDS: Final = 0.02
 """The pause before a failed request is repeated."""
 LAST_SECONDS: Final = 0.05
@@ -225,11 +225,11 @@ class Service(Protocol):
     reads_in_session: bool
     """Reads need a session of the service, and use the shared one instead of one for ``Use.READING``."""
     page_rows: int
-    """The most values to read within one timeout if each needs its own request, or 0."""
+    """The maximum number of values to read within one timeout if each needs its own request, or 0."""
 
     @property
     def capabilities(self) -> Capabilities:
-        """What the service can do."""
+        """The features and limits of the service."""
 
     @property
     def min_ttl(self) -> float:

@@ -36,7 +36,7 @@ class Transactions:
         self.loss: str | None = None  # why the client has given up the session; no request is sent after that
         self._mark = KeyRow(mark or b"")
         self._description = b"%d %s" % (session.ttl * 1000, label.encode())
-        self._number = 0  # of the latest transaction
+        self._number = 0  # the number of the latest transaction
         self._conflicts = 0  # refused transactions since the last committed one
 
     def get(self, keys: Sequence[bytes], until: float, *, fresh: bool = False, stamped: bool = True) -> Flow[Found]:

@@ -136,7 +136,7 @@ def _parse(text: str, where: str) -> ServiceUrl:
 
 
 def _namespace(scheme: str, path: str, option: str, where: str) -> str:
-    """Return the prefix of all keys. Only in etcd is "/billing/" another place than "billing/"."""
+    """Return the prefix of all keys. Only in etcd does "/billing/" differ from "billing/"."""
     if path.strip("/") and option:
         raise ConfigError(f"{where} gives the prefix twice, as a path and as an option; remove one")
     if scheme == "etcd" and option:

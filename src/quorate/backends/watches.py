@@ -22,7 +22,7 @@ __all__ = ["Watches"]
 FIRST_STATE_SECONDS: Final = 5.0
 """The minimum time that a request for changes waits for the first state of its range."""
 LOAD_SECONDS: Final = 60.0
-"""The same for a reachable service that needs one request for each key."""
+"""The minimum wait if the service is reachable but needs one request for each key."""
 IDLE_SECONDS: Final = 120.0
 """How long a range is followed after the last request for its changes."""
 

@@ -44,7 +44,7 @@ class Writes:
             except KeyReserved:
                 if deadline - time.monotonic() <= 2 * RESERVED_SECONDS:
                     raise
-                yield Pause(RESERVED_SECONDS)  # here, so that other commands of the session need not wait
+                yield Pause(RESERVED_SECONDS)  # wait here, so that the session's other commands can run
             except SessionLost as lost:
                 if client_session is not None:
                     raise

@@ -33,7 +33,7 @@ WEIGHT_MAX: Final = 65_535
 WAIT_SECONDS: Final = 10
 """How long a blocking query for one service stays open."""
 WAIT_ALL_SECONDS: Final = 1
-"""The same for all services. No single query covers both their checks and their registrations."""
+"""The wait of a blocking query for all services. No single query covers both their checks and their registrations."""
 RETRY_SECONDS: Final = 0.1
 GOODBYE_SECONDS: Final = 1.0
 READS_AT_ONCE: Final = 8
@@ -59,7 +59,7 @@ def _definition(id: str, record: Record, ttl: float) -> dict[str, Any]:
             "Name": "process is alive",
             "Status": "passing",
             "TTL": f"{ttl:.3f}s",
-            "DeregisterCriticalServiceAfter": "1m",  # the least that Consul allows
+            "DeregisterCriticalServiceAfter": "1m",  # the minimum that Consul allows
         }
     ]
     if (status := record["status"]) != "passing":
@@ -122,7 +122,7 @@ class Catalog:
 
     @property
     def agent(self) -> int:
-        """The number of the agent in use. A registration belongs to the agent that took it."""
+        """The number of the agent in use. A registration belongs to the agent that accepted it."""
         return self._consul.agents.current
 
     def _check_open(self) -> None:

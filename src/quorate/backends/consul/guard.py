@@ -1,4 +1,4 @@
-"""Keeps what a Consul session held reserved for one lease after its loss.
+"""Reserves the keys and permits of a lost Consul session for one more lease period.
 
 Consul ends a session at once when its agent leaves or is deregistered, but the client relies on it until its deadline.
 The remedy is Consul's *lock delay*: for that time after the end of a session, no other session can own its keys. The
@@ -32,7 +32,7 @@ from quorate.client.flow import Flow
 __all__ = ["OPERATIONS_MAX", "Guard", "lock_delay"]
 
 OPERATIONS_MAX: Final = 64
-"""The most operations of a transaction."""
+"""The maximum number of operations in a transaction."""
 DELAY_SECONDS_MAX: Final = 60.0
 """The longest lock delay of Consul."""
 
@@ -146,14 +146,16 @@ class Guard:
         if not was_held or mark.exists:
             return not (yield from self._transact([delete]))
         if guard.exists:
-            # Consul checks the delay before it orders a write. An attempt would succeed if the companion ended between.
+            # Consul checks the delay before it orders a write. An attempt would succeed if the companion ended in
+            # between.
             return False
         take_guard = [_operation("lock", key, Session=self._lease.name), _operation("delete", key)]
         rest = int(marker.value.partition(b" ")[0]) / 1000 - DELAY_SECONDS_MAX
         if rest <= 0:
             return not (yield from self._transact([*take_guard, delete]))
         if not marker.session and not (yield from self._transact(take_guard)):
-            # The lease is longer than the delay. A session that is never renewed deletes the marker after the rest.
+            # The lease is longer than the delay. Give the marker to a session that is never renewed, so that it is
+            # deleted after the remaining time.
             timer = yield create_session(self._agents, "timer of a lost permit", max(rest, DELAY_SECONDS_MAX), 0.0)
             unchanged = _operation("check-index", marker.key, Index=marker.mod_revision)
             yield from self._transact(

@@ -85,7 +85,8 @@ class Lease:
         self.label: Final = label
         self.lock_delay: Final = lock_delay
         self.report: Final = report
-        # Runs before the session is destroyed. A lost one releases nothing: the program may still rely on its deadline.
+        # Runs before the session is destroyed. A lost session releases nothing: the program may still rely on its
+        # deadline.
         self.release: Callable[[], Flow[None]] | None = None
         self._keeper = keeper
         self._agents = agents

@@ -1,7 +1,7 @@
 """How keys are stored and requested in Consul, where they are text.
 
 Bytes that are not UTF-8, and "%", are written as "%" and two digits. A name that this rule cannot produce, such as
-"50%", is from another program, and means the key with the same text. If both names exist, ours counts.
+"50%", is from another program, and means the key with the same text. If both names exist, ours wins.
 
 Transactions accept any name, but paths of requests do not. A read then filters the keys of a shorter prefix.
 """

@@ -87,7 +87,7 @@ class Consul:
         return session
 
     def _probe(self) -> Reply[Found]:
-        """Check the right to read. Consul refuses only a single key without it; a range would just seem empty."""
+        """Check the permission to read. Consul refuses only reads of single keys; a forbidden range looks empty."""
         return carry(self._reader.get((), fresh=False), no_pause)
 
     def _handle_failure(self) -> None:
@@ -124,7 +124,7 @@ class Consul:
 
     def close(self) -> None:
         self._keeper.close()
-        for session in list(self._sessions):  # of a client that was collected without close()
+        for session in list(self._sessions):  # left if the client was collected without close()
             for watch in list(session.watches):
                 watch.stop()
             session.end_watches()

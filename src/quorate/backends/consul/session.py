@@ -54,7 +54,7 @@ class ConsulSession:
         self._guard = guard
         self._agents = agents
         self._reader = reader
-        self._flags = itertools.count(random.getrandbits(62))  # most likely unlike the current flags of any key
+        self._flags = itertools.count(random.getrandbits(62))  # almost certainly differs from any key's flags
         self._accepts_watches = True
         lease.ended.then(lambda _: self.end_watches())
 

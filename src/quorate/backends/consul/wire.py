@@ -2,7 +2,7 @@
 
 This file handles HTTP and the errors of Consul, but not sessions or keys. Each thread has its own connection, so that a
 request needs at most one thread switch. The standard library's client never sends a request twice, while others do so
-when a kept connection was closed.
+when a keep-alive connection was closed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from quorate.errors import (
 __all__ = ["AgentConnection", "Agents", "Answer"]
 
 THREADS_MAX: Final = 32
-"""The most concurrent requests without watches."""
+"""The maximum number of concurrent requests, not counting watches."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
 CONNECT_SECONDS: Final = 2.0
@@ -74,7 +74,7 @@ class AgentConnection:
 
     def __init__(self, agents: Agents, *, leaves: bool = True) -> None:
         self._agents = agents
-        self._leaves = leaves  # whether a missing answer makes the client change to another agent
+        self._leaves = leaves  # whether a missing answer makes the client switch to another agent
         self._host = -1
         self._http: http.client.HTTPConnection | None = None
         self._interrupted = False
@@ -223,13 +223,13 @@ class Agents:
         return f"{address}:{port}"
 
     def learn_strictness(self, error: QuorateError) -> bool:
-        """Return whether an error refuses the characters of a path, and avoid them from now on."""
+        """Return whether Consul refused the characters of a path, and if so avoid them from now on."""
         is_refused = "invalid key name" in str(error)
         self.is_strict |= is_refused
         return is_refused
 
     def leave(self, host: int, why: str) -> None:
-        """Change to the next agent after a failure, unless another thread has already done so."""
+        """Switch to the next agent after a failure, unless another thread has already done so."""
         self.trouble = why
         if host == self.current:
             self.current = (host + 1) % len(self.hosts)
@@ -250,14 +250,14 @@ class Agents:
         return reply
 
     def soon(self, call: Callable[[], Any]) -> None:
-        """Call in a thread that sends requests."""
+        """Run a callback in a request thread."""
         if hasattr(self._own, "jobs"):
             call()
         else:
             self._jobs.put(call)
 
     def _start(self) -> None:
-        """Start a thread. Busy threads start all but the first, so that callers need not wait for that."""
+        """Start a thread. Busy threads start all but the first one, so that callers do not wait for thread creation."""
         if self._startable.take():
             threading.Thread(target=self._work, name="quorate-consul", daemon=True).start()
 

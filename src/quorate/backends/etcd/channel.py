@@ -19,7 +19,7 @@ class Channel:
     def __init__(self, shown: str) -> None:
         self.connection: MemberConnection | None = None
         self.trouble = ""  # why there is no connection, for users
-        self.revision = 0  # of the latest write of this client
+        self.revision = 0  # the revision of this client's latest write
         self._shown = shown
 
     @property
@@ -36,7 +36,7 @@ class Channel:
         return connection.ask(method, request)
 
     def soon(self, call: Callable[[], Any]) -> None:
-        """Call in the thread that receives the answers, or at once without a connection."""
+        """Run a callback in the thread that receives the answers, or at once without a connection."""
         connection = self.connection
         if connection is None:
             call()

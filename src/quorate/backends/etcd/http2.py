@@ -1,10 +1,10 @@
 """gRPC over one HTTP/2 connection: requests and streams, with callbacks for the answers.
 
 This file does not depend on any service. Each connection has a thread that does all its work. So it needs no locks, and
-it works with signal handlers and forked children. The package grpcio is not used because it can end forked children,
+it works with signal handlers and forked children. The package grpcio is not used because it can crash forked children,
 and the package h2 because it took half of the processor time of a request.
 
-Nothing is ever sent twice. The error of a failed request says whether the server can have seen it.
+Nothing is ever sent twice. The error of a failed request says whether the server may have seen it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PONG_MILLISECONDS: Final = 200
 HEADER_BYTES: Final = 1 << 16
 """The longest header block that the client accepts."""
 STREAMS: Final = 1 << 30
-"""The most requests of a connection, because stream numbers are odd and below 2**31."""
+"""The maximum number of requests on one connection, because stream numbers are odd and below 2**31."""
 
 _log = logging.getLogger("quorate.backends")
 
@@ -140,7 +140,7 @@ class Http2Connection:
         self._calls_max = STREAMS
         self._next = 1  # the number of the next stream
         self._window = http2.FIRST_WINDOW_BYTES  # the bytes that the server accepts in all streams
-        self._first_window = http2.FIRST_WINDOW_BYTES  # the same for a new stream
+        self._first_window = http2.FIRST_WINDOW_BYTES  # the initial window of a new stream
         self._unacknowledged = 0  # received bytes that the client has not acknowledged
         self._out = bytearray()
         self._pongs = bytearray()  # answers to pings, sent with the next request or after PONG_MILLISECONDS
@@ -150,7 +150,7 @@ class Http2Connection:
         self._awake, self._alarm = socket.socketpair()
         self._awake.setblocking(False)
         self._alarm.setblocking(False)
-        self._asleep: Slot[bool] = Slot()  # a value while the thread waits
+        self._asleep: Slot[bool] = Slot()  # holds a value while the thread waits
         self._thread = threading.Thread(target=self._work, name="quorate-http2", daemon=True)
         self._thread.start()
 
@@ -168,7 +168,7 @@ class Http2Connection:
         self._do((call, data, last))
 
     def soon(self, task: Callable[[], Any]) -> None:
-        """Call in the thread of the connection, or in the current thread if the connection has ended."""
+        """Run a callback in the connection's thread, or in the current thread if the connection has ended."""
         if self._thread is threading.current_thread():
             task()
         else:
@@ -324,7 +324,7 @@ class Http2Connection:
             self._calls[call.number] = call
             self._out += frame(http2.HEADERS, http2.END_HEADERS, call.number, self._headers_of(call))
         elif call.number not in self._calls:
-            return  # the call has ended in between
+            return  # the call has ended meanwhile
         call.unsent += data
         call.closes = last
         if last and not call.unsent:

@@ -116,7 +116,7 @@ class Lease:
             self._keeper.min_ttl = float(grant.TTL)
             self.opened.fail(
                 LimitExceeded(
-                    f"etcd keeps leases for {grant.TTL} s at least, and {self.ttl:g} s were asked for; choose a longer "
+                    f"etcd keeps leases for {grant.TTL} s at least, but {self.ttl:g} s was requested; choose a longer "
                     "lease, or a shorter --election-timeout of the servers"
                 )
             )
@@ -136,7 +136,7 @@ class Lease:
         remaining = reply.wait()
         if remaining <= 0:
             self.lose()
-        else:  # a proxy that could not renew the lease answers with the rest of its time
+        else:  # a proxy that could not renew the lease answers with the remaining time
             self._confirmed = max(self._confirmed, sent - max(self.ttl - remaining, 0.0))
 
     def lose(self) -> None:
@@ -162,7 +162,7 @@ class Keeper:
     def __init__(self, channel: Channel, members: Members, watches: WatchSet) -> None:
         self.members: Final = members
         self.min_ttl = 0.0  # see `Service.min_ttl`
-        self.checks_renewals = True  # until it is known whether the servers answer any
+        self.checks_renewals = True  # until it is known whether the servers answer renewals
         self._channel = channel
         self._watches = watches
         self._refusal: QuorateError | None = None  # why the servers refused the last login

@@ -19,7 +19,7 @@ from quorate.errors import AccessDenied, ConfigError, Indeterminate, NoQuorum, O
 __all__ = ["Members"]
 
 FIXED_VERSIONS: Final = ((3, 4, 31), (3, 5, 13))
-"""The first version of each release line without renewals of expired leases (etcd#12528, etcd#15247)."""
+"""The first version of each release line that no longer renews expired leases (etcd#12528, etcd#15247)."""
 OTHERS_SECONDS: Final = 0.05
 """The time to wait for the versions of the other members after the first answer."""
 
@@ -95,10 +95,10 @@ class Members:
         try:
             member = yield connection.ask("Maintenance/Status", message["StatusRequest"]())
         except AccessDenied:
-            # Some releases show their status only to root (etcd#21466). They are newer than the defects of leases.
+            # Some releases show their status only to root (etcd#21466). Those releases already have the lease fixes.
             try:
                 yield self.probe(connection)
-            except Rejected as error:  # by a learner
+            except Rejected as error:  # a learner refuses reads
                 raise NoQuorum(f"{connection.address}: {error}") from error
             return
         self._check_version(member.version, connection.address)

@@ -91,7 +91,7 @@ class EtcdWatch:
     def handle_cancellation(self, response: Any) -> None:
         """Handle the end of the watch in the server."""
         if response.compact_revision:
-            self._has_state, self._after = False, 0  # the second state tells the feed that changes are missing
+            self._has_state, self._after = False, 0  # a second reset tells the feed that changes are missing
             self.begin()
         elif "permission denied" in response.cancel_reason:
             self.end(AccessDenied("etcd refuses the watch: permission denied; check the user's roles"))
@@ -114,7 +114,7 @@ class EtcdWatch:
 
 @final
 class WatchSet:
-    """The watches of a client, each with the owner whose end also ends it."""
+    """The watches of a client, each with an owner; a watch ends when its owner does."""
 
     def __init__(self) -> None:
         self.stream: WatchStream | None = None  # of the current connection
@@ -151,7 +151,7 @@ class WatchStream:
         self._watches: dict[int, EtcdWatch] = {}
         self._ids: dict[EtcdWatch, int] = {}
         self._unconfirmed: dict[EtcdWatch, None] = {}  # only the first has been requested
-        self._requested: float | None = None  # when that was
+        self._requested: float | None = None  # when the first was requested
         self._send = connection.stream("Watch/Watch", self._handle_response)
 
     def add(self, watch: EtcdWatch) -> None:

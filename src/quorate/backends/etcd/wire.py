@@ -133,7 +133,7 @@ UNSENT: Final = ("no leader", "raft proposal dropped")
 """Parts of etcd's messages for requests that it refused before it proposed them."""
 DENIED: Final = ("invalid user ID or password", "user name is empty", "permission denied")
 PROXY_ADVICE: Final = "`etcd grpc-proxy` does that to clients with a user; put the members' addresses in the URL"
-"""The proxy renews leases without a token, and opens all watches with that of its first client. It drops refusals."""
+"""The proxy renews leases without a token, and opens all watches with its first client's token. It hides refusals."""
 PERMISSION_DENIED: Final = 7
 UNAUTHENTICATED: Final = 16
 REFUSALS: Final = (3, 9, 11, 12)  # INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED
@@ -185,7 +185,7 @@ class MemberConnection:
         self.has_user = True
 
     def soon(self, call: Callable[[], Any]) -> None:
-        """Call in the thread of the connection, or in the current thread if the connection has ended."""
+        """Run a callback in the connection's thread, or in the current thread if the connection has ended."""
         self._line.soon(call)
 
     def ask(self, method: str, request: Any) -> Reply[Any]:

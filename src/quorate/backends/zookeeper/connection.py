@@ -88,7 +88,7 @@ def _settle(reply: Reply[Any], result: Any, is_over: bool) -> None:
 def too_short(wanted: float, minimum: float) -> LimitExceeded:
     """Return the error for a timeout that the servers do not allow."""
     return LimitExceeded(
-        f"ZooKeeper keeps sessions for {minimum:g} s at least, and {wanted:g} s were asked for; choose a longer lease, "
+        f"ZooKeeper keeps sessions for {minimum:g} s at least, but {wanted:g} s was requested; choose a longer lease, "
         "or a smaller minSessionTimeout of the servers"
     )
 
@@ -111,7 +111,7 @@ class SessionConnection:
         self._shown = shown
         self._report = report
         self._confirmed = 0.0  # when the last request with an answer of the leader was sent
-        self._renewing_since: float | None = None  # when the request was sent whose answer is missing
+        self._renewing_since: float | None = None  # when the unanswered renewal was sent
         self._closed: Reply[None] | None = None
         self.client: Final = client
         self._handler: Final[Handler] = self.client.handler

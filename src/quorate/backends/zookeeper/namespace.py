@@ -1,4 +1,4 @@
-"""What all sessions of a client know about its prefix in ZooKeeper."""
+"""The state of a client's prefix in ZooKeeper, which all its sessions share."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Namespace:
 
     def __init__(self, prefix: str) -> None:
         self.root: Final = directory_of(prefix.encode().split(b"/")[:-1])
-        self.revision = 0  # of the latest write of this client
+        self.revision = 0  # the revision of this client's latest write
         self._has_warned = False
 
     def generation(self, path: str) -> str:

@@ -1,4 +1,4 @@
-"""Finds out whether a server of ZooKeeper reacts, without waiting long for one that does not.
+"""Finds out whether a ZooKeeper server responds, without waiting long for one that does not.
 
 kazoo tries one server after the other, in a new random order each round. A paused or unreachable server costs it a
 whole timeout each time, even while another server is ready. Two such waits are half of the time that a session has.
@@ -14,7 +14,7 @@ from typing import Final, final
 __all__ = ["Address", "Probes"]
 
 WAIT_SECONDS: Final = 0.1
-"""The time to wait for a probe. The reaction of a more distant server counts in the next round."""
+"""The time to wait for a probe. The response of a more distant server counts in the next round."""
 
 Address = tuple[str, str, int]
 """The name of a server, its IP address and its port."""
@@ -29,7 +29,7 @@ class Probes:
         self._threads: dict[Address, threading.Thread] = {}
 
     def skips(self, address: Address) -> bool:
-        """Return whether to pass over a server in this round, because its probe is still waiting.
+        """Return whether to skip a server in this round, because its probe is still waiting.
 
         After a timeout the server is tried anyway, because a proxy may hold back probes and pass sessions.
         """

@@ -5,7 +5,7 @@ so it checks the origin of each node:
 
 - Our nodes have a *tag* in their ACL, an entry that grants nothing.
 - Earlier releases wrote no tags, but each creation changed a generation node. This release changes a *tally* beside
-  it too, so their versions differ exactly if an earlier release has created one of the keys that share it.
+  it too, so their versions differ if and only if an earlier release has created one of the keys that share it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from quorate.errors import AccessDenied
 __all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "read_keys"]
 
 WINDOW: Final = 128
-"""The most requests that a range or watch sends at once. The renewals of the session wait behind them."""
+"""The maximum number of requests that a range or watch sends at once. The renewals of the session wait behind them."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
 TAG: Final = make_acl("world", "anyone")
@@ -81,7 +81,7 @@ class Scan:
         self._start = start
         self._end = end
         self._base = base_of(start, end)
-        self._revision = 0  # of the first answer
+        self._revision = 0  # the revision of the first answer
         self._generations: dict[str, tuple[Any, bool]] = {}
 
     def read(self, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:

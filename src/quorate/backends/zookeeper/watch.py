@@ -53,9 +53,9 @@ class ZooKeeperWatch:
         self._keys: dict[str, bytes] = {} if self._key is None else {path_of(self._key): self._key}
         self._directories: dict[str, list[bytes]] = {self._base: self._parts} if self._key is None else {}
         self._unread = {*self._keys, *self._directories}
-        self._names: dict[str, set[str]] = {}  # the children of each directory that need no further look
+        self._names: dict[str, set[str]] = {}  # the children of each directory that are already followed
         self._rows: dict[bytes, KeyRow] = {}
-        self._changed: set[bytes] | None = None  # keys that the feed has to learn of; None if it needs all
+        self._changed: set[bytes] | None = None  # keys to report to the feed; None means all
         self._since = 0  # the revision of the last change
 
     def handle_event(self, event: WatchedEvent) -> None:
