@@ -169,3 +169,14 @@ def in_world(test=None, /, **options):
 async def running(world, **options):
     async with run_app(world.app, **options) as world.rig:
         yield world
+
+
+async def wait_for_payment(self, input):
+    return (await self.paid.wait()).id
+
+
+async def count_rows(world):
+    space = world.rig.running.client
+    return {
+        row.key for folder in ("state", "reminders", "timed", "entries") for row in await space.range(prefix=folder)
+    }
