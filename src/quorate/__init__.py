@@ -205,14 +205,14 @@ _LATER: Final = {
 def __getattr__(name: str) -> Any:
     if name in _LATER:
         with _lazy_import():
-            found = getattr(importlib.import_module(f"{__name__}.{_LATER[name]}"), name)
+            attribute = getattr(importlib.import_module(f"{__name__}.{_LATER[name]}"), name)
     elif name in ("aio", "op"):
         with _lazy_import():
-            found = importlib.import_module(f"{__name__}.{'aio' if name == 'aio' else 'api.op'}")
+            attribute = importlib.import_module(f"{__name__}.{'aio' if name == 'aio' else 'api.op'}")
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = found
-    return found
+    globals()[name] = attribute
+    return attribute
 
 
 def __dir__() -> list[str]:

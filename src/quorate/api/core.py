@@ -227,10 +227,10 @@ class Core:
         prefix = self.prefix
         make = commands.put
         encoded = [make(key_of(key, prefix), value_of(value), **head) for key, value in pairs_of(pairs)]
-        found = yield from self.backend.write_many(encoded, self.seconds(timeout), client_session)
+        replies = yield from self.backend.write_many(encoded, self.seconds(timeout), client_session)
         outcomes: list[int | QuorateError] = []
         first: QuorateError | None = None
-        for one in found:
+        for one in replies:
             if isinstance(one, bytes):
                 if one[0] == 0:  # Status.OK, without making a Result of each
                     outcomes.append(int.from_bytes(one[2:10], "little"))
@@ -263,9 +263,9 @@ class Core:
         """Commit a transaction."""
         prefix = self.prefix
         result = yield from self.transact(
-            [each.encoded(prefix) for each in parts._when],
-            [each.part(prefix) for each in parts._then],
-            [each.part(prefix) for each in parts._otherwise],
+            [condition.encoded(prefix) for condition in parts._when],
+            [operation.part(prefix) for operation in parts._then],
+            [operation.part(prefix) for operation in parts._otherwise],
             timeout,
             if_fence,
             client_session,
@@ -274,8 +274,8 @@ class Core:
         if ResultFlag.SHORT in result.flags:
             return Committed(result.succeeded, result.revision, None)
         branch = parts._then if result.succeeded else parts._otherwise
-        found = decode_parts(result.body, len(prefix))
-        results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, found, strict=True))
+        answers = decode_parts(result.body, len(prefix))
+        results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True))
         return Committed(result.succeeded, result.revision, results)
 
     def transact(
@@ -325,17 +325,17 @@ class Core:
         first, last = range_of(start, end, prefix, self.prefix)
         if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit < 1 << 32:
             raise InvalidArgument(f"invalid limit {limit!r}: expected an integer from 0 (none) to 2**32 - 1")
-        found = Found()
+        rows = Found()
         while True:
             piece = yield from self.backend.range(
-                first, last, limit and limit - len(found), local, self.seconds(timeout)
+                first, last, limit and limit - len(rows), local, self.seconds(timeout)
             )
             skip = len(self.prefix)
-            found.extend([row.without(skip) for row in piece.rows] if skip else piece.rows)
-            found.revision = found.revision or piece.revision
-            if not piece.more or len(found) == limit:
-                found.more = piece.more
-                return found
+            rows.extend([row.without(skip) for row in piece.rows] if skip else piece.rows)
+            rows.revision = rows.revision or piece.revision
+            if not piece.more or len(rows) == limit:
+                rows.more = piece.more
+                return rows
             first = piece.rows[-1].key + b"\x00"
 
     def count(self, start: Key, end: Key, prefix: Key | None, consistency: str, timeout: float | None) -> Flow[int]:
@@ -372,8 +372,8 @@ class Core:
         """Call back once when a session is lost."""
         once = threading.Lock()
 
-        def told(what: str) -> None:
-            if what == "lost" and once.acquire(blocking=False):
+        def told(event: str) -> None:
+            if event == "lost" and once.acquire(blocking=False):
                 callback()
 
         end = self.backend.on_session_event(client_session, told)

@@ -55,9 +55,9 @@ class HeldLocks(Generic[L]):
             return own
         for key, lock in self._locks.copy().items():
             if key[0] == name and (lock._releases(owner) if token is None else lock.token == token):
-                taken = self._locks.pop(key, None)
-                if taken is not None:
-                    return taken
+                removed = self._locks.pop(key, None)
+                if removed is not None:
+                    return removed
         holder = "by this caller" if token is None else f"with the token {token}"
         raise Rejected(f"the lock {name.decode(errors='backslashreplace')!r} is not held {holder}")
 

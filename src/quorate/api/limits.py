@@ -27,7 +27,7 @@ def limit_named(name: str) -> Limit:
     Traceback (most recent call last):
     quorate.errors.InvalidArgument: unknown limit 'session_key': did you mean 'session_keys'?
     """
-    names = [each.name.lower() for each in Limit]
+    names = [limit.name.lower() for limit in Limit]
     if name.lower() in names:
         return Limit[name.upper()]
     near = difflib.get_close_matches(name.lower(), names, 1)
@@ -45,8 +45,8 @@ def read(backend: Backend, timeout: float) -> Flow[dict[str, int]]:
         if "limits" not in status:
             raise Unsupported("the node runs release 0.1, which does not report its limits; upgrade it first")
         if status["applied"] >= revision:
-            found = status["limits"]  # an older node has fewer
-            return {each.name.lower(): found[str(int(each))] for each in Limit if str(int(each)) in found}
+            reported = status["limits"]  # an older node has fewer
+            return {limit.name.lower(): reported[str(int(limit))] for limit in Limit if str(int(limit)) in reported}
         if time.monotonic() >= deadline:
             raise RequestTimeout("the node that answers did not catch up with the cluster within the timeout")
         yield Pause(0.01)

@@ -102,7 +102,7 @@ class Operation(Generic[T]):
         return found if self._part_outcome is None else self._part_outcome(found)
 
     def __repr__(self) -> str:
-        return f"{self._name}({', '.join(_shown(each) for each in self._arguments)})"
+        return f"{self._name}({', '.join(_shown(argument) for argument in self._arguments)})"
 
 
 def _shown(argument: Any) -> str:
@@ -168,7 +168,7 @@ def delete_range(start: Key = "", end: Key = "", *, prefix: Key | None = None, l
         command,
         lambda result: result.number,
         part,
-        lambda found: found[0],
+        lambda answer: answer[0],
     )
 
 
@@ -214,13 +214,13 @@ def get(key: Key) -> Operation[KeyValue | None]:
     """Read a key inside a transaction, after the operations before it."""
     key_of(key)
 
-    def found(value: Any) -> KeyValue | None:
+    def part_outcome(value: Any) -> KeyValue | None:
         if value is False:
             raise LimitExceeded(f"the results of the transaction are too long for {key!r}; read it separately")
         kept: KeyValue | None = value
         return kept
 
-    return Operation("get", (key,), None, None, lambda prefix: commands.do_get(key_of(key, prefix)), found)
+    return Operation("get", (key,), None, None, lambda prefix: commands.do_get(key_of(key, prefix)), part_outcome)
 
 
 def range(start: Key = "", end: Key = "", *, prefix: Key | None = None, limit: int = 0) -> Operation[list[KeyValue]]:
@@ -228,7 +228,7 @@ def range(start: Key = "", end: Key = "", *, prefix: Key | None = None, limit: i
     range_of(start, end, prefix, b"")
     most = _limit_of(limit)
 
-    def found(value: Any) -> list[KeyValue]:
+    def part_outcome(value: Any) -> list[KeyValue]:
         rows, more = value
         if more and not (most and len(rows) == most):
             raise LimitExceeded("the results of the transaction are too long for this range; read it separately")
@@ -241,7 +241,7 @@ def range(start: Key = "", end: Key = "", *, prefix: Key | None = None, limit: i
         None,
         None,
         lambda namespace: commands.do_range(*range_of(start, end, prefix, namespace), most),
-        found,
+        part_outcome,
     )
 
 

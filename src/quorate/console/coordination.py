@@ -87,8 +87,8 @@ async def _recipes(client: Client, prefix: bytes, start: bytes) -> Document:
         figures: Document = {"parties": parties.decode(errors="replace")} if parties else {}
         if kind == b"queue":
             items, marks, consumers = [await client.count(prefix=home + folder) for folder in (b"d/", b"i/", b"w/")]
-            taken = min(max(marks - items, 0), items)
-            figures = {"waiting": items - taken, "in progress": taken, "idle consumers": consumers}
+            claimed = min(max(marks - items, 0), items)
+            figures = {"waiting": items - claimed, "in progress": claimed, "idle consumers": consumers}
         elif kind == b"group":
             figures = {"members": await client.count(prefix=home + group_view.PREFIX)}
         elif kind == b"counter":

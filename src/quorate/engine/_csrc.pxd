@@ -148,7 +148,7 @@ cdef extern from "lookup.h" nogil:
     ctypedef struct lookup:
         pass
     lookup *lookup_start(const char *host, uint16_t port, void (*done)(void *) noexcept nogil, void *context)
-    int lookup_take(lookup *pending, net_address *found, size_t most, int *reason)
+    int lookup_take(lookup *pending, net_address *addresses, size_t most, int *reason)
     void lookup_free(lookup *pending)
     const char *lookup_text(int reason)
 

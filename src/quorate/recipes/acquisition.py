@@ -355,15 +355,17 @@ class PermitHolders(HeldFlag):
             )
         held = [acquisition for acquisition in list(self._held.values()) if acquisition.levels]
         if token is not None:
-            acquisition = next((each for each in held if each.grant and each.grant.token == token), None)
+            acquisition = next(
+                (candidate for candidate in held if candidate.grant and candidate.grant.token == token), None
+            )
         else:
             acquisition = self._held.get(owner) or self._of_parent_task(owner)
-            acquisition = acquisition or next((each for each in held if _has_ended(each.owner)), None)
+            acquisition = acquisition or next((candidate for candidate in held if _has_ended(candidate.owner)), None)
         if acquisition is not None and acquisition.levels:
             return acquisition
         if token is not None:
             raise Rejected(f"{self.label} is not held with the token {token}")
-        others = [each.grant.token for each in held if each.grant is not None]
+        others = [candidate.grant.token for candidate in held if candidate.grant is not None]
         advice = f"; another one holds it: pass token={others[0]} to release it anyway" if others else ""
         raise Rejected(f"{self.label} is not held by this {_noun(owner)}{advice}")
 
@@ -454,7 +456,7 @@ def _remember_task(owner: object) -> None:
     """Let the tasks that this one starts release what it acquires."""
     tasks = _acquiring_tasks.get()
     if isinstance(owner, asyncio.Future) and not (tasks and tasks[-1]() is owner):
-        running = (each for each in tasks if (task := each()) is not None and not task.done())
+        running = (reference for reference in tasks if (task := reference()) is not None and not task.done())
         _acquiring_tasks.set((*running, weakref.ref(owner)))
 
 

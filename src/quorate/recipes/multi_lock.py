@@ -164,7 +164,7 @@ class MultiHolders:
 
     def __repr__(self) -> str:
         names = ", ".join(repr(holders.options.shown_name) for holders in self._holders)
-        held = sum(grant is not None and grant.held() for grant in (each.sole_grant for each in self._holders))
+        held = sum(grant is not None and grant.held() for grant in (holders.sole_grant for holders in self._holders))
         return f"{names}: {held} of {len(self.locks)} held"
 
 

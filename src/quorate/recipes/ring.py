@@ -126,7 +126,7 @@ class RingFollower:
                 yield Pause(RETRY_SECONDS)
 
     def _build(self) -> Ring:
-        members = [member for each in self.view.members.values() if (member := _ring_member(each)) is not None]
+        members = [member for entry in self.view.members.values() if (member := _ring_member(entry)) is not None]
         return Ring(members, vnodes=self.ring.vnodes, seed=self.ring.seed, epoch=self.view.last_change)
 
     def _follow_changes(self) -> Ring:

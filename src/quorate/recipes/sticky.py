@@ -112,9 +112,11 @@ class StickyHolders:
                 older, newest = newest, older  # this owner has learned of its grant late
             # An owner that acquires the lock again without leaving it has given up its lost grant.
             self._older = [
-                each
-                for each in (*self._older, older)
-                if each is not None and each.is_entered and (each is retained or each.state.owner != retained.owner)
+                candidate
+                for candidate in (*self._older, older)
+                if candidate is not None
+                and candidate.is_entered
+                and (candidate is retained or candidate.state.owner != retained.owner)
             ]
             self.retained = newest
 
@@ -122,9 +124,9 @@ class StickyHolders:
         """Return the newest grant in which this owner is inside, or else the newest of all."""
         retained = self.retained
         if self._older and retained is not None:
-            for each in (retained, *reversed(self._older)):
-                if each.state.owner == owner and each.is_entered:
-                    return each
+            for candidate in (retained, *reversed(self._older)):
+                if candidate.state.owner == owner and candidate.is_entered:
+                    return candidate
         return retained
 
     def depth(self, owner: object) -> int:

@@ -37,8 +37,8 @@ cdef tuple spread(points_cursor *cursor, Py_ssize_t n, tuple owners, const uint1
     cdef uint32_t zone
     cdef list picked = []
     cdef uint32_t *sizes = <uint32_t *>PyMem_RawCalloc(2 * zones * sizeof(uint32_t) + size, 1)
-    cdef uint32_t *taken = sizes + zones
-    cdef uint8_t *seen = <uint8_t *>(taken + zones)
+    cdef uint32_t *visited = sizes + zones
+    cdef uint8_t *seen = <uint8_t *>(visited + zones)
     if sizes == NULL:
         raise MemoryError()
     try:
@@ -58,8 +58,8 @@ cdef tuple spread(points_cursor *cursor, Py_ssize_t n, tuple owners, const uint1
             if not seen[owner]:
                 seen[owner] = True
                 zone = nodes[ranks[owner]].zone
-                rank = taken[zone]
-                taken[zone] += 1
+                rank = visited[zone]
+                visited[zone] += 1
                 if rank < low or (rank == low and room):
                     room -= rank == low
                     picked.append((rank, found_count, <object>PyTuple_GET_ITEM(owners, owner)))

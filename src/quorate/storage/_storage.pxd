@@ -238,7 +238,7 @@ cdef string reserve_path(Wal *wal) noexcept nogil
 cdef int segment_build(Wal *wal) noexcept nogil
 cdef int segment_activate(Wal *wal, uint64_t sequence, uint32_t chain_in, int *fd, uint32_t *chain) noexcept nogil
 cdef int segment_fill(Wal *wal, int fd, uint64_t start, uint64_t end, cbool paced) noexcept nogil
-cdef int log_fail(Wal *wal, int error, const char *what, const char *path, uint64_t offset) noexcept nogil
+cdef int log_fail(Wal *wal, int error, const char *operation, const char *path, uint64_t offset) noexcept nogil
 cdef int log_put(Wal *wal, int kind, uint64_t term, uint64_t index, const uint8_t *payload,
                  uint32_t length) noexcept nogil
 cdef int log_put_hard_state(Wal *wal, const HardState *hard) noexcept nogil

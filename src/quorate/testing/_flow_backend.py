@@ -150,20 +150,20 @@ class RigBackend:
     def write_many(
         self, commands: Sequence[bytes], timeout: float, client_session: Any = None
     ) -> Flow[list[bytes | QuorateError]]:
-        found: list[bytes | QuorateError] = []
+        results: list[bytes | QuorateError] = []
         through = client_session or self.pooled(TTL_SECONDS)
         for sent in [through.submit(command, timeout) for command in commands]:
             try:
-                found.append((yield sent)[1])
+                results.append((yield sent)[1])
             except QuorateError as error:  # noqa: PERF203
-                found.append(error)
-        return found
+                results.append(error)
+        return results
 
     # Reading
 
     def _read(self, look: Callable[[Reader], T], timeout: float) -> Flow[T]:
-        found: T = yield Parked(self._client, lambda: (True, look(self._rig.store.reader)), self._rig.now + timeout)
-        return found
+        answer: T = yield Parked(self._client, lambda: (True, look(self._rig.store.reader)), self._rig.now + timeout)
+        return answer
 
     def copy(self) -> Reader | None:
         return self._rig.store.reader
@@ -193,8 +193,8 @@ class RigBackend:
 
     def granted(self, session: int, acquisition: int, since: int, timeout: float) -> Flow[Acquisition | None]:
         def look() -> tuple[bool, Acquisition | None]:
-            found = self._rig.store.reader.acquisition(session, acquisition)
-            return found is None or found.state != "waiting", found
+            current = self._rig.store.reader.acquisition(session, acquisition)
+            return current is None or current.state != "waiting", current
 
         answer: Any = yield Parked(self._client, look, self._rig.now + timeout)
         return answer  # type: ignore[no-any-return]
@@ -205,10 +205,10 @@ class RigBackend:
         def look() -> tuple[bool, Events]:
             watch = store.watch(start, end, after=after, keys=not permits, permits=permits)
             try:
-                found = watch.collect()
+                collected = watch.collect()
             except Compacted as gone:
                 return True, Events([], after, True, gone.first_available or 0)
-            return bool(found), Events(found, watch.revision if found else store.reader.revision, False, 0)
+            return bool(collected), Events(collected, watch.revision if collected else store.reader.revision, False, 0)
 
         answer: Any = yield Parked(self._client, look, self._rig.now + timeout)
         return answer  # type: ignore[no-any-return]

@@ -210,7 +210,7 @@ class RigSession:
         for sent in self.applied:
             if sent.until <= self.rig.now:
                 sent.tell(error=RequestTimeout("no answer within the timeout"))
-        for sent in [each for each in self.line if each.until <= self.rig.now]:
+        for sent in [queued for queued in self.line if queued.until <= self.rig.now]:
             if sent.sent:
                 sent.tell(error=RequestTimeout("no answer within the timeout"))
             else:

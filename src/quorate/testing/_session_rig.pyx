@@ -111,24 +111,25 @@ cdef class SessionRig:
 
     def client_session(self, double ttl, double timeout, margin=None):
         """Opens a session; ``timeout`` in seconds of the rig's time."""
-        made = client_session_open(self, self.mail, self.poll, &self.ended, self.describe, ttl, b"rig", margin, 1.0, 0)
+        handle = client_session_open(self, self.mail, self.poll, &self.ended, self.describe, ttl, b"rig", margin,
+                                     1.0, 0)
         self.take(self.now + <uint64_t>(timeout * 1e6))
-        return made
+        return handle
 
     def submit(self, ClientSession client_session not None, bytes command not None, double timeout):
-        made = client_session.submit(command, 1.0)
+        answer = client_session.submit(command, 1.0)
         self.take(self.now + <uint64_t>(timeout * 1e6))
-        return made
+        return answer
 
     def submit_many(self, ClientSession client_session not None, list commands not None, double timeout):
-        made = client_session.submit_many(commands, 1.0)
+        answer = client_session.submit_many(commands, 1.0)
         self.take(self.now + <uint64_t>(timeout * 1e6))
-        return made
+        return answer
 
     def close(self, ClientSession client_session not None, double timeout):
-        made = client_session.close(1.0)
+        answer = client_session.close(1.0)
         self.take(self.now + <uint64_t>(timeout * 1e6))
-        return made
+        return answer
 
     def limit(self, ClientSession client_session not None, double seconds):
         """A limit in seconds of the rig's time; below 0: none."""
@@ -150,13 +151,13 @@ cdef class SessionRig:
         cdef Request *request
         self.under.room = room
         client_sessions_run(self.client_sessions, &self.driver, self.now)
-        made = []
+        sent = []
         for key in range(before + 1, self.under.last + 1):
             if self.way.count(key):
                 request = self.way[key]
-                made.append((key, request.kind, PyBytes_FromStringAndSize(
+                sent.append((key, request.kind, PyBytes_FromStringAndSize(
                     <const char *>request.command.bytes, request.command.length)))
-        return made
+        return sent
 
     def body(self, uint64_t key):
         """The bytes of a sending as they are now, which others share."""
@@ -166,12 +167,12 @@ cdef class SessionRig:
 
     def answer(self, uint64_t key, str outcome not None, bytes result=None):
         """Supply the result of a request once; ``outcome`` is a name of OUTCOMES."""
-        cdef buffer *made = NULL
+        cdef buffer *payload = NULL
         if not self.way.count(key):
             raise KeyError(key)
         if result is not None:
-            made = buffer_from(PyBytes_AS_STRING(result), <uint32_t>PyBytes_GET_SIZE(result))
-        self.answer_one(key, OUTCOMES.index(outcome), made)
+            payload = buffer_from(PyBytes_AS_STRING(result), <uint32_t>PyBytes_GET_SIZE(result))
+        self.answer_one(key, OUTCOMES.index(outcome), payload)
 
     def connected(self, bint yes):
         """There is a leader to send to, perhaps another one; or there is none."""

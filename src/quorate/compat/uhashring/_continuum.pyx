@@ -244,7 +244,7 @@ cdef class WideContinuum:
         cdef uint32_t points
         cdef char *text
         cdef bytes name_text
-        cdef WideContinuum made
+        cdef WideContinuum continuum
         try:
             if unsorted == NULL or to == NULL:
                 raise MemoryError
@@ -263,17 +263,17 @@ cdef class WideContinuum:
                 free(text)
                 at += points
                 names.append(name)
-            made = WideContinuum.__new__(WideContinuum)
-            free(made.points)
-            free(made.first)
-            made.points = NULL
-            made.first = NULL
-            made.names = tuple(names)
-            made.settle(unsorted, at)
+            continuum = WideContinuum.__new__(WideContinuum)
+            free(continuum.points)
+            free(continuum.first)
+            continuum.points = NULL
+            continuum.first = NULL
+            continuum.names = tuple(names)
+            continuum.settle(unsorted, at)
         finally:
             free(unsorted)
             free(to)
-        return made
+        return continuum
 
     cdef size_t place_of(self, object key) except? 0:
         cdef uint32_t words[4]

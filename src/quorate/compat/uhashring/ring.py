@@ -239,17 +239,17 @@ class HashRing:
         if unique:
             size = size or len(self.runtime._nodes)
         seen: set[Hashable] = set()
-        found = 0
+        count = 0
         for name in self._names_from(continuum, key):
             if unique:
                 if name in seen:
                     continue
                 seen.add(name)
-            found += 1
+            count += 1
             conf = self.runtime._nodes.get(name)
             if conf is not None:
                 yield conf
-            if found == size:
+            if count == size:
                 return
 
     def iterate_nodes(self, key: Any, distinct: bool = True) -> Iterator[Any]:

@@ -146,10 +146,10 @@ class KetamaRing(Runtime):
         return NarrowContinuum(shares, replicas), distribution
 
     def _publish(self, nodes: dict[Hashable, Configuration], changed: Iterable[Hashable]) -> None:
-        made = self._rebuilt(nodes) if list(changed) else None
+        rebuilt = self._rebuilt(nodes) if list(changed) else None
         self._nodes.update(nodes)
-        if made:
-            self._continuum, self._distribution = made
+        if rebuilt:
+            self._continuum, self._distribution = rebuilt
 
     def _remove_node(self, name: Hashable) -> None:
         self._check_present(name)
@@ -181,14 +181,14 @@ class MetaRing(Runtime):
     def _publish(self, nodes: dict[Hashable, Configuration], changed: Iterable[Hashable]) -> None:
         shares = [(name, len(range(nodes[name]["vnodes"] * nodes[name]["weight"]))) for name in changed]
         if shares:
-            made = self._continuum.changed({name for name, _ in shares}, shares)
+            continuum = self._continuum.changed({name for name, _ in shares}, shares)
             distribution = Counter(self._distribution)
             for name, count in shares:
                 distribution.pop(name, None)
                 if count:
                     distribution[name] = count
             self._nodes.update(nodes)
-            self._continuum, self._distribution = made, distribution
+            self._continuum, self._distribution = continuum, distribution
         else:
             self._nodes.update(nodes)
 
