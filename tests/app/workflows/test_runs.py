@@ -1,9 +1,7 @@
-"""The life of a run: steps, calls, waits, children, errors, cancel and restart."""
+"""The life of a run: steps, retries, compensations, crashes, moves and listings."""
 
 import asyncio
-import gc
 import sys
-import weakref
 from datetime import timedelta
 
 import msgspec
@@ -12,23 +10,11 @@ import pytest
 import quorate.app as q
 from app.event_loop import in_event_loop
 from app.rig import PATIENCE, Gate, TappedStore, until
-from app.workflows.scripted import DAY, Declined, Payment, World, in_world, running
+from app.workflows.scripted import DAY, Declined, World, count_rows, in_world, running, wait_for_payment
 from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
-from quorate.app.state.runs import HOLD_SECONDS
-from quorate.app.workflows import driver, engine
+from quorate.app.workflows import engine
 
 needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
-
-
-async def wait_for_payment(self, input):
-    return (await self.paid.wait()).id
-
-
-async def count_rows(world):
-    space = world.rig.running.client
-    return {
-        row.key for folder in ("state", "reminders", "timed", "entries") for row in await space.range(prefix=folder)
-    }
 
 
 @pytest.mark.parametrize("replay", [False, True])
@@ -116,7 +102,7 @@ async def test_crash_repeats_only_the_open_step_under_the_same_id(world):
     run = await world.start(script)
     await world.gates["gate"].reached()
     assert (await run.status()).steps == 1
-    with pytest.raises(RequestTimeout, match="it goes on"):
+    with pytest.raises(RequestTimeout, match="it is still running"):
         await run.result(timeout=0)
     await world.rig.crash(run)
     await world.gates["gate"].reached(2)
@@ -297,347 +283,6 @@ async def test_compensation_that_raises_a_declared_error_is_stuck_until_it_is_re
         await run.result(timeout=PATIENCE)
 
 
-# Calls
-
-
-@in_world
-async def test_call_follows_the_retry_of_its_receiver(world, caplog):
-    async def script(self, input):
-        with pytest.raises(Declined):
-            await world.Stock.at("x").add(1, "decline")
-        await world.Stock.at("x", timeout=0).add(1, "a")
-
-    world.failures["a"] = 3
-    run = await world.run(script)
-    await world.rig.clock.advance(14)
-    assert world.log == ["decline", "a", "a"]
-    assert "Declined" not in caplog.text
-    await world.rig.clock.advance(1)
-    with pytest.raises(q.StepFailed, match=r"Stock 'x'\.add failed after 3 attempts"):
-        await run.result()
-
-
-@in_world
-async def test_compensation_does_not_overtake_a_call(world):
-    async def script(self, input):
-        self.on_failure(self.do, "undo")
-        await world.Stock.at("x").add(1, "gate")
-
-    run = await world.start(script)
-    await world.gates["gate"].reached()
-    await run.cancel()
-    (stock,) = [one for one in world.rig.running.host.activations() if repr(one) == "Stock 'x'"]
-    await until(lambda: stock.has_waiting)  # the skip
-    assert world.log == ["gate"]
-    world.gates["gate"].open()
-    with pytest.raises(q.Canceled):
-        await run.result(timeout=PATIENCE)
-    assert (world.log, await world.Stock.at("x").total()) == (["gate", "undo"], 1)
-    assert (await run.status()).status == "canceled"
-
-
-async def lose_outcome_of_call(world, script):
-    """Leave a run stuck by a bug, with a call that has taken effect and has no outcome."""
-
-    async def broken(self, input):
-        task = asyncio.ensure_future(script(self, input))
-        await self.go.wait()
-        raise KeyError(task)
-
-    run = await world.start(broken)
-    await world.gates["gate"].reached()
-    await run.signal(world.Flow.go, None)
-    await until(lambda: status_of(run), "stuck")
-    world.gates["gate"].open()
-    await world.rig.settle()
-
-    async def mended(self, input):
-        task = asyncio.ensure_future(script(self, input))
-        await self.go.wait()
-        return await task
-
-    world.scripts["run"] = mended
-    return run
-
-
-async def status_of(run):
-    return (await run.status()).status
-
-
-@pytest.mark.parametrize("fails", [False, True])
-@in_world
-async def test_call_and_its_nested_call_take_effect_once_after_any_time(world, fails):
-    async def script(self, input):
-        return await world.Stock.at("x").pass_on("y", "gate")
-
-    world.failures["gate"] = fails  # then only the nested call has a result
-    run = await lose_outcome_of_call(world, script)
-    await world.rig.clock.advance(30 * DAY)
-    await world.control.resume("Flow", "run")
-    assert await run.result(timeout=PATIENCE) == 1
-    assert (await world.Stock.at("y").total(), len(world.log)) == (1, 1 + fails)
-    await world.rig.clock.advance(DAY / 2)
-    assert not [key for key in await count_rows(world) if b"step:" in key]
-
-
-@in_world
-async def test_results_of_calls_are_released_while_the_run_waits(world):
-    async def script(self, input):
-        await world.Stock.at("x").add(1)
-        await self.go.wait()
-
-    await world.run(script)
-    assert [key for key in await count_rows(world) if b"step" in key and b"Stock/" in key and b"Flow/" not in key]
-    await world.rig.clock.advance(2 * HOLD_SECONDS)
-    assert not [key for key in await count_rows(world) if b"step:" in key]
-
-
-@in_world
-async def test_run_is_stuck_if_an_erase_has_removed_the_result_of_its_call(world):
-    async def script(self, input):
-        return await world.Stock.at("x").add(1, "gate")  # here
-
-    run = await lose_outcome_of_call(world, script)
-    await world.Stock.at("x").remove()
-    await world.rig.clock.advance(10 * DAY)
-    await world.control.resume("Flow", "run")
-    await world.assert_stuck(run, "its result was erased")
-    assert await world.Stock.at("x").total() == 0
-
-
-@in_world(workers=2)
-async def test_call_of_a_former_owner_is_refused(world):
-    async def script(self, input):
-        await world.Stock.at("x").add(1)
-
-    sent = []
-    for worker in world.rig.workers:
-        create = worker.host._new_invocation
-        worker.host._new_invocation = lambda call, *rest, create=create: sent.append(call) or create(call, *rest)
-    run = await world.run(script)
-    (late,) = [call for call in sent if call.method == "Stock.add"]
-    await world.rig.kill(world.rig.worker_of(run))
-    await world.rig.clock.advance(3 * DAY)
-    stock, worker = world.Stock.at("x"), world.rig.workers[0]
-    (answer,) = await worker.caller.send_once(worker.watcher.table.claim("Stock", stock.slot), [late])
-    assert "does not belong to its worker any more" in str(answer)
-    assert await stock.total() == 1
-
-
-# Signals and cancel
-
-
-@in_world(replay=True)
-async def test_signals_are_kept_in_order_and_once_for_each_key(world):
-    async def script(self, input):
-        await self.go.wait()
-        return [(await self.paid.wait()).id for _ in range(3)]
-
-    run = await world.run(script)
-    for id in "aabc":
-        await run.signal(world.Flow.paid, Payment(id), idempotency_key=id)
-    await run.signal(world.Flow.go, None)
-    assert await run.result(timeout=PATIENCE) == ["a", "b", "c"]
-    await run.signal(world.Flow.paid, Payment("a"), idempotency_key="a")
-    with pytest.raises(InvalidArgument, match="has ended as completed"):
-        await run.signal(world.Flow.go, None)
-
-
-@in_world
-async def test_transaction_starts_and_signals_a_run_by_messages(world):
-    world.scripts["sent"] = wait_for_payment
-    await world.Stock.at("x").order("sent")
-    await world.rig.settle()
-    assert await world.Flow.at("sent").result() == "by message"
-
-
-@pytest.mark.parametrize(("seconds", "expected"), [(59, ["first", "p"]), (61, ["second", "p"])])
-@in_world
-async def test_signal_or_timeout_wins_by_its_time_even_if_the_run_looks_later(world, seconds, expected):
-    async def broken(self, input):
-        raise KeyError
-
-    async def script(self, input):
-        try:
-            return ["first", (await self.paid.wait(timeout=60)).id]
-        except q.WaitTimeout:
-            return ["second", (await self.paid.wait(timeout=0)).id]
-
-    run = await world.run(broken)
-    await world.rig.clock.advance(seconds)
-    await run.signal(world.Flow.paid, Payment("p"))
-    await world.rig.clock.advance(DAY)
-    world.scripts["run"] = script
-    await world.control.resume("Flow", "run")
-    assert await run.result(timeout=PATIENCE) == expected
-
-
-@in_world(replay=True)
-async def test_wait_that_loses_a_race_consumes_no_signal(world):
-    async def script(self, input):
-        tasks = [asyncio.create_task(self.paid.wait()), asyncio.create_task(self.sleep(5))]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        tasks[0].cancel()
-        await self.go.wait()
-        return (await self.paid.wait()).id
-
-    run = await world.run(script)
-    await world.rig.clock.advance(5)
-    await run.signal(world.Flow.paid, Payment("kept"))
-    await run.signal(world.Flow.go, None)
-    assert await run.result(timeout=PATIENCE) == "kept"
-
-
-@in_world(replay=True)
-async def test_cancel_reaches_every_pending_await_once(world):
-    async def script(self, input):
-        awaits = [self.do("fails"), self.do("gate"), self.sleep(DAY), self.paid.wait()]
-        errors = await asyncio.gather(*awaits, return_exceptions=True)
-        return [[type(error).__name__ for error in errors], await self.do("cleanup")]
-
-    world.failures["fails"] = 1
-    run = await world.start(script)
-    await world.gates["gate"].reached()
-    await run.cancel()
-    await run.cancel()
-    assert await run.result(timeout=PATIENCE) == [["Canceled"] * 4, "CLEANUP"]
-    assert world.log == ["fails", "gate", "cleanup"]
-
-
-# Unloading
-
-
-@in_world
-async def test_waiting_run_is_unloaded_without_effects(world):
-    instances = []
-
-    async def script(self, input):
-        instances.append(weakref.ref(self))
-        try:
-            await self.go.wait()
-        finally:
-            await world.Stock.at("x").add(1)
-            await self.do("finally")
-
-    run = await world.run(script)
-    await world.rig.clock.advance(60)
-    gc.collect()
-    assert (instances[0](), world.rig.running.host.active["Flow"]) == (None, 0)
-    assert (world.log, await world.Stock.at("x").total()) == ([], 0)
-    await run.signal(world.Flow.go, None)
-    await run.result(timeout=PATIENCE)
-    assert (world.log, await world.Stock.at("x").total()) == (["finally"], 1)
-
-
-@in_world
-async def test_run_with_a_long_journal_is_not_replayed_for_each_signal(world):
-    passes = []
-
-    async def script(self, input):
-        passes.append(1)
-        for _ in range(driver.LINGER_STEPS):
-            await self.do("a")
-        while await self.go.wait():
-            pass
-
-    run = await world.run(script)
-    for _ in range(5):
-        await run.signal(world.Flow.go, True)
-        await world.rig.settle()
-    assert len(passes) == 1
-    await world.rig.clock.advance(60)
-    assert world.rig.running.host.active["Flow"] == 0
-    await run.signal(world.Flow.go, False)
-    await run.result(timeout=PATIENCE)
-    assert len(passes) == 2
-
-
-# Children and restart
-
-
-@in_world(replay=True)
-async def test_outcome_of_a_child_outlasts_its_retention(world):
-    async def parent(self, input):
-        await world.Flow.at("child").start(None)
-        await world.Flow.at("child").signal(world.Flow.paid, Payment("from parent"))
-        await self.sleep(30 * DAY)
-        return await world.Flow.at("child").result()
-
-    world.scripts["child"] = wait_for_payment
-    run = await world.run(parent)
-    await world.rig.clock.advance(30 * DAY)
-    assert await run.result() == "from parent"
-    assert [status.id async for status in world.app.runs(world.Flow)] == ["run"]
-
-
-@in_world
-async def test_several_runs_wait_for_one_that_they_did_not_start(world):
-    async def child(self, input):
-        await self.go.wait()
-        await self.do("decline")
-
-    async def parent(self, input):
-        with pytest.raises(RequestTimeout):
-            await world.Flow.at("child").result(timeout=5)
-        with pytest.raises(q.StepFailed, match="does not exist"):
-            await world.Flow.at("nobody").result()
-        await world.Flow.at("child").result()
-
-    first = await world.run(child, "child")
-    parents = [await world.run(parent, f"parent {number}") for number in range(3)]
-    await world.rig.clock.advance(5)
-    await first.signal(world.Flow.go, None)
-    await world.rig.settle()
-    parents.append(await world.run(lambda self, input: world.Flow.at("child").result(), "late"))
-    for run in parents:
-        with pytest.raises(Declined):
-            await run.result(timeout=0)
-
-
-@in_world(replay=True)
-async def test_restart_keeps_signals_and_drops_compensations(world):
-    async def script(self, count):
-        self.on_failure(self.do, f"undo {count}")
-        background = asyncio.ensure_future(self.do("gate"))
-        await self.do("a")
-        if await self.go.wait() == "again":
-            self.restart(count + 1)
-        background.cancel()
-        raise Declined(count)
-
-    run = await world.start(script, input=0)
-    for value in ("again", "again", "stop"):
-        await run.signal(world.Flow.go, value)
-    with pytest.raises(Declined, match="2"):
-        await run.result(timeout=PATIENCE)
-    assert [name for name in world.log if name != "gate"] == ["a", "a", "a", "undo 2"]
-    assert len(set(world.ids)) == len(world.ids)
-    await run.start(0)
-
-
-@in_world
-async def test_restart_keeps_a_cancel_that_arrives_while_it_settles(world):
-    async def script(self, count):
-        if count:
-            await self.sleep(DAY)
-        call = asyncio.ensure_future(world.Stock.at("x").add(1, "gate"))
-        await self.go.wait()
-        self.restart(1 + call.done())
-
-    run = await world.start(script, input=0)
-    await world.gates["gate"].reached()
-    await run.signal(world.Flow.go, None)
-    await until(lambda: steps_of(run), 1)
-    await run.cancel()
-    world.gates["gate"].open()
-    with pytest.raises(q.Canceled):
-        await run.result(timeout=PATIENCE)
-
-
-async def steps_of(run):
-    return (await run.status()).steps
-
-
 @in_world
 async def test_runs_are_listed_by_status_and_start_time(world):
     for id in ("c", "a", "b"):
@@ -660,43 +305,6 @@ async def test_app_without_workflows_has_no_engine():
     async with run_app(app) as rig:
         assert rig.running.engine is None
         assert not app.extensions.hidden
-
-
-@in_world
-async def test_nested_result_outlasts_a_retry_pause_of_its_call(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.attempts.RETRY", q.Retry(pause=5 * DAY))
-    world.failures["a"] = 1
-    run = await world.run(lambda self, input: world.Stock.at("x").pass_on("y", "a"))
-    await world.rig.clock.advance(5 * DAY)
-    assert (await run.result(), await world.Stock.at("y").total()) == (1, 1)
-
-
-@in_world
-async def test_time_that_has_passed_ends_a_wait_at_once(world):
-    async def script(self, input):
-        await self.sleep(timedelta(hours=-1))
-        await self.go.wait(timeout=-1)
-
-    with pytest.raises(q.WaitTimeout):
-        await (await world.run(script)).result()
-
-
-@in_world
-async def test_timer_fires_while_a_step_is_running(world):
-    async def script(self, input):
-        step = asyncio.create_task(self.do("gate"))
-        await self.sleep(5)
-        await self.do("reminded")
-        return await step
-
-    run = await world.start(script)
-    await until(lambda: any(alarm.due == world.rig.clock.now() + 5 for alarm in world.rig.clock._alarms))
-    advancing = asyncio.ensure_future(world.rig.clock.advance(5))
-    world.rig.running.engine.busy.clear()  # or the clock would wait for the step
-    await until(lambda: world.log, ["gate", "reminded"])
-    world.gates["gate"].open()
-    await advancing
-    assert await run.result(timeout=PATIENCE) == "GATE"
 
 
 @in_world(workers=2)
@@ -753,29 +361,6 @@ async def test_sets_inside_asyncio_do_not_change_the_order_of_a_replay(world):
     run = await world.run(script)
     await world.rig.clock.advance(180)
     assert (await run.result(timeout=0), len(ballast)) == (20, 4)
-
-
-@in_world
-async def test_generator_that_is_left_is_closed_inside_the_run(world):
-    async def pages(self, name):
-        try:
-            yield await self.do("page")
-        finally:
-            await world.Stock.at(name).add(1)
-
-    async def script(self, input):
-        async for _ in pages(self, "left"):
-            break
-        async for _ in pages(self, "unloaded"):
-            await self.go.wait()
-
-    run = await world.run(script)
-    gc.collect()
-    await world.rig.settle()
-    assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 0)
-    await run.signal(world.Flow.go, None)
-    await run.result(timeout=PATIENCE)
-    assert (await world.Stock.at("left").total(), await world.Stock.at("unloaded").total()) == (1, 1)
 
 
 @pytest.mark.parametrize("sleeps", [False, True])
