@@ -97,7 +97,7 @@ class Caller(BaseCaller):
         return reference_class(definition)
 
     def calls(self) -> Calls:
-        """Return what a reference calls: this object, inside the observers if there are any."""
+        """Return the target of a reference's calls: this object, wrapped by the observers if there are any."""
         return ObservedCalls(self, self._extensions) if self._injectors else self
 
     async def call(
@@ -148,7 +148,7 @@ class Caller(BaseCaller):
             await self._wait_for_claim(outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline)
 
     def _change_name(self) -> None:
-        """Leave the present name to the calls in flight.
+        """Switch to a new caller name. The calls in flight keep the old one.
 
         Later calls must not declare a call finished while a part of it may still be running, or its nested calls would
         be refused as late copies. And too many slow calls would keep keys from dropping the results of later ones.
@@ -166,7 +166,7 @@ class Caller(BaseCaller):
     def _raise(self, error: QuorateError, reference: Reference) -> NoReturn:
         """Raise the error of a call, or the declared exception that it carries."""
         add_reference(error, reference)
-        error.__traceback__ = None  # the way of the answer through the framework says nothing
+        error.__traceback__ = None  # the framework's own frames would not help the user
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
@@ -232,7 +232,7 @@ class Caller(BaseCaller):
         if isinstance(error, (Moved, Unreachable)) or (isinstance(error, Indeterminate) and method.idempotent):
             return indeterminate or error
         if indeterminate is not None and isinstance(error, (CallFailed, Overloaded)):
-            return indeterminate  # only a repetition that reaches the method can tell the outcome
+            return indeterminate  # only a retry that reaches the method can reveal the outcome
         if indeterminate is not None:
             raise type(indeterminate)(f"{indeterminate}; its repetition was refused: {error}") from None
         raise error
@@ -278,7 +278,7 @@ class Caller(BaseCaller):
 
     async def _connect(self, name: str, timeout: float | None = None) -> Peer:
         """Connect to a worker. Raises Unreachable, or AccessDenied if only one side uses encryption."""
-        if self._ended:  # since the call began
+        if self._ended:  # the app has ended since the call began
             raise Unreachable(self._ended)
         worker = self._table.workers.get(name)
         if worker is None:
@@ -418,7 +418,7 @@ class Caller(BaseCaller):
 
 
 async def _prepare_effect(context: Context, *, changes_state: bool) -> None:
-    """Wait until all that an invocation has seen is durable, because it is about to tell another component."""
+    """Wait until the state that an invocation has seen is durable, before it can reach another component."""
     if context.barrier is not None:
         await context.barrier()
     context.has_called |= changes_state

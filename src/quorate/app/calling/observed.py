@@ -1,4 +1,4 @@
-"""Outgoing calls as observers see them. References take this way only if the app is traced."""
+"""Outgoing calls as observers see them. References use this path only if the app is traced."""
 
 from __future__ import annotations
 

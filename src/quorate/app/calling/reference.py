@@ -1,4 +1,4 @@
-"""References: what ``at()`` returns."""
+"""References to components, which ``at()`` returns."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Calls", "Reference", "add_reference", "reference_class", "target_of"
 
 
 class Calls(Protocol):
-    """What a reference needs of :class:`Caller`."""
+    """The methods of :class:`Caller` that a reference uses."""
 
     async def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Any: ...
     def stream(self, reference: Reference, method: Method, arguments: Any, named: Any) -> AsyncIterator[Any]: ...

@@ -1,1 +1,1 @@
-"""The slots of this worker: activations, the life of a call, reminders and the outbox."""
+"""The slots of this worker: activations, the life cycle of a call, reminders and the outbox."""

@@ -31,7 +31,7 @@ DEACTIVATE_SECONDS: Final = 5.0
 """The time limits of the two hooks."""
 RETRY_SECONDS: Final = 0.5
 TURN_SECONDS: Final = 1.0
-"""How long an activation keeps others waiting if too many start at a time."""
+"""How long a starting activation counts against the limit of concurrent starts."""
 CANCEL_SECONDS: Final = 1.0
 """How long a hand-over waits for an interrupted call, and at least for ``on_deactivate``."""
 
@@ -75,7 +75,7 @@ class Activation(KeyQueue):
         if predecessor is not None:
             await asyncio.wait([predecessor])
         await limit.acquire()
-        with contextlib.ExitStack() as turn:  # one that hangs gives its place up early
+        with contextlib.ExitStack() as turn:  # an activation that hangs releases the limit early
             turn.callback(limit.release)
             turn.callback(self.facilities.deadlines.remove, turn)
             self.facilities.deadlines.add(time.monotonic() + TURN_SECONDS, contextlib.ExitStack.close, turn)
@@ -112,7 +112,7 @@ class Activation(KeyQueue):
             self.facilities.problems.add(self.owned, self.key, hook, error)
             if isinstance(error, CallFailed):
                 error._has_run = False
-                error = Unreachable(str(error)) if error._is_outage else error  # which callers send again
+                error = Unreachable(str(error)) if error._is_outage else error  # callers retry this
             for invocation in self.take_waiting():
                 if invocation.kind == "cast" and isinstance(error, Unreachable):
                     invocation.busy_seconds = 0.0
@@ -144,7 +144,7 @@ class Activation(KeyQueue):
                 invocation.info = info
 
     def _explain(self, invocation: Invocation, raised: BaseException, may_repeat: bool) -> QuorateError | None:
-        """Return the error for what an invocation has raised."""
+        """Convert the exception of an invocation into the error for its caller."""
         if isinstance(raised, Refused):
             return raised.error
         if may_repeat and isinstance(raised, QuorateError) and raised in self.state.key.slot.storage.outages:
@@ -179,7 +179,7 @@ class Activation(KeyQueue):
         invocation.fail(RequestTimeout(text))
 
     def interrupt(self, refusal: QuorateError) -> None:
-        """Interrupt what is running, because the slot is gone. ``on_deactivate`` has a limit of its own."""
+        """Interrupt the running invocations, because the slot is gone. ``on_deactivate`` has a limit of its own."""
         for invocation in list(self._running):
             if invocation.name != "on_deactivate":
                 self._interrupt(invocation, "its worker gave the slot up", refusal)
@@ -231,7 +231,7 @@ class Activation(KeyQueue):
         for timer in self._timers:
             timer.cancel()
         is_in_use = self._running or self._uncommitted or self._streams or self.activating or self.state.pending
-        if is_in_use or self._has_hook or reason == "failed":  # then a write may be about to use the key's state
+        if is_in_use or self._has_hook or reason == "failed":  # a write may still need the key's state
             self.ending = self.facilities.tasks.start(self._deactivate(reason, deadline))
         else:  # a slot may have many thousands of such keys
             self._refuse_writes()
@@ -263,7 +263,7 @@ class Activation(KeyQueue):
                 Work("hook", "on_deactivate", limit, lambda *_: self.component.on_deactivate(reason, until))
             )
         self._refuse_writes()
-        if self.state.pending is not None:  # the next instance must find its outcome
+        if self.state.pending is not None:  # the next instance must see this commit's outcome
             with contextlib.suppress(QuorateError):
                 await self.state.pending.wait()
         self.state.key.close()

@@ -1,6 +1,6 @@
-"""What a worker knows when it decides whether a call can finish in time. Pure.
+"""Flood detection, which a worker uses to decide whether a call can finish in time. Pure.
 
-Estimates err on the side of serving: a call that waits in vain is still refused when its turn comes, but a call that
+Estimates err on the side of serving: a call that waits too long is still refused when its turn comes, but a call that
 was refused by mistake is lost.
 """
 
@@ -15,11 +15,11 @@ __all__ = ["Flood"]
 
 @final
 class Flood:
-    """Tells a flood from a burst.
+    """Distinguishes a flood (sustained overload) from a burst.
 
     A burst may use all of its time, because the queue drains behind it. Under a flood a long queue serves no more calls
-    than a short one, but each of them later, and it delays the recovery (as in CoDel, RFC 8289). A flood is under way
-    once the calls that a queue has refused have kept arriving for a while, and it ends when the refusals do.
+    than a short one, but each of them later, and it delays the recovery (as in CoDel, RFC 8289). A flood starts once a
+    queue has kept refusing new calls for a while, and ends when the refusals stop.
 
     >>> flood = Flood()
     >>> for arrival in 0.0, 0.5, 1.0:
@@ -44,6 +44,6 @@ class Flood:
         self._until, self._seconds = max(self._until, now + window), seconds
 
     def limits(self, now: float, seconds: float) -> bool:
-        """Return whether a call may wait only for a part of its time. A flood spares callers with much more time."""
+        """Return whether a call may queue for only part of its timeout. Much longer timeouts are exempt."""
         self.is_possible &= now <= self._until
         return self.is_possible and seconds <= 2 * self._seconds

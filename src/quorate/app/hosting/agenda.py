@@ -1,7 +1,7 @@
-"""Knows when the chores of this worker's slots are due: reminders, messages and sweeps.
+"""Tracks when the chores of this worker's slots are due: reminders, messages and sweeps.
 
-The store is the truth, and the agenda holds only hints, for what is due soon. For all the rest it knows a time at which
-it reads the slot again. A handler reads its entry first, so an outdated hint does no harm.
+The store is authoritative, and the agenda holds only hints for the chores that are due soon. For the others, it keeps
+only the time at which to read their slot again. A handler reads its entry first, so an outdated hint does no harm.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ["Agenda"]
 HORIZON_SECONDS: Final = 120.0
 """Chores that are due later are left in the store."""
 HINTS_MAX: Final = 20_000
-"""The most chores in memory that wait for their time."""
+"""The maximum number of chores in memory that are not due yet."""
 EARLY_SECONDS: Final = 1.0
 """A slot is read this long before its next chore is due."""
 POLL_SECONDS: Final = 60.0
@@ -33,7 +33,7 @@ RETRY_SECONDS: Final = 1.0
 """The pause after a first failure. It doubles with each further one."""
 RETRY_SECONDS_MAX: Final = 60.0
 BATCH_CHORES: Final = 200
-"""How many chores are handed on in one pass of the event loop."""
+"""How many chores are dispatched in one pass of the event loop."""
 
 Part: TypeAlias = Group | Literal["later"]
 """What a slot is read for: all chores of a group, or those that were beyond the horizon."""
@@ -42,7 +42,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Handler(Protocol):
-    """What the agenda needs of :class:`Courier`."""
+    """The methods of :class:`Courier` that the agenda uses."""
 
     def take(self, chore: Chore, *, is_new: bool = True) -> None: ...
     async def wait_for_room(self, chore: Chore) -> None: ...
@@ -62,14 +62,14 @@ class Agenda:
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
         """The slots that wait for the reader of each component, with the time since which each part is due."""
         self.failures: Final[dict[Chore, tuple[int, Address | None]]] = {}
-        """Of the chores that have a hint, here or in a backlog: how many, and the receiver of a message."""
+        """For each chore with a hint here or in a backlog: its number of failures, and a message's receiver."""
         self._alarm: Alarm | None = None
         self._alarm_at = math.inf
         self._is_advance_due = False
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing happens until the next timer. A test's clock may be about to run that timer."""
+        """Whether the agenda is idle until its next timer. A test's clock may be about to fire that timer."""
         now, next_time = self._clock.now(), min(self._chores.next_time, self._unread.next_time)
         return not (self._reading or self._is_advance_due) and (next_time > now or self._alarm_at <= now)
 
@@ -90,7 +90,7 @@ class Agenda:
         self._unread.discard((owned, "later"))
 
     def add(self, chore: Chore, due: float) -> None:
-        """Hand a chore on at some time. If it has a hint already, the earlier time counts."""
+        """Schedule a chore. If it has a hint already, the earlier time wins."""
         now = self._clock.now()
         if chore.owned.closing:
             self.failures.pop(chore, None)
@@ -139,7 +139,7 @@ class Agenda:
         self._advance()
 
     def _advance(self) -> None:
-        """Hand on what is due, and set the timer for what comes next."""
+        """Dispatch the due chores, and set the timer for the next one."""
         self._is_advance_due, now = False, self._clock.now()
         for _ in range(BATCH_CHORES):
             if self._chores.next_time > now:

@@ -23,17 +23,17 @@ from quorate.errors import Indeterminate, NotHappened, Overloaded, Unreachable, 
 __all__ = ["Asker", "able_workers"]
 
 SEARCH_SECONDS: Final = 10.0
-"""How long one worker may take for a page, and after how long no further one is tried."""
+"""The time limit of one worker for a page. After this time, no further worker is tried."""
 READY_SECONDS: Final = 2.0
 """How long a search waits for an index that is not complete. The index of a new app is built within this time."""
 REACH_SECONDS: Final = 5.0
-"""How long it waits for a worker that can answer, as a call does by default."""
+"""How long a search waits for a worker that can answer. This is the default timeout of a call."""
 RETRY_SECONDS: Final = 0.1
 
 
 @final
 class Asker:
-    """The requests of one process. ``local_worker`` returns the name of its own worker, or an empty text."""
+    """The requests of one process. ``local_worker`` returns the name of its own worker, or an empty string."""
 
     def __init__(self, caller: Caller, watcher: TableWatcher, local_worker: Callable[[], str]) -> None:
         self.watcher: Final = watcher
@@ -56,7 +56,7 @@ class Asker:
         if get_ident() != self._thread:
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.search(request, result), self._loop))
         context = current.get()
-        if context is not None and context.barrier is not None:  # earlier calls of a pipelined key are found too
+        if context is not None and context.barrier is not None:  # so the search sees a pipelined key's writes
             await context.barrier()
         began = time.monotonic()
         while True:

@@ -1,6 +1,6 @@
 """Counts waiting messages, set-aside messages and overdue reminders in the rows of the store, at a bounded cost.
 
-The rows are the truth: they outlast every worker, and include work for slots that nobody owns.
+The rows are authoritative: they outlast every worker, and include the work of slots without an owner.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["BacklogCounter"]
 
 ROWS_MAX: Final = 5000
 BYTES_MAX: Final = 16 << 20
-"""A count of one kind in one component ends at either of these."""
+"""Counting one kind of row in one component stops at either of these limits."""
 FIRST_PAGE_ROWS: Final = 8
 """Rows come with their values, whose size is not known before the first page."""
 PAGE_ROWS: Final = 500
@@ -34,12 +34,12 @@ PAGE_BYTES: Final = 1 << 20
 SLOTS_SECONDS: Final = 0.5
 """For how long a count searches the slots of a component that has too many reminders to read them all."""
 SEARCH_SECONDS_MAX: Final = 1.0
-"""Then the search ends even within a slot. The cluster reads all timed rows of a slot, whether they are due or not."""
+"""After this time the search stops even within a slot. The cluster store reads all its timed rows, due or not."""
 
 
 @final
 class BacklogCounter:
-    """Counts the backlog of a whole app. An app without one costs three empty reads for each component."""
+    """Counts the backlog of a whole app. An empty backlog costs three empty reads per component."""
 
     def __init__(self, store: StateStore, table: Table, clock: Clock) -> None:
         self._store = store
@@ -49,7 +49,7 @@ class BacklogCounter:
         """The last result for each slot of the components with many reminders, the least recent first."""
 
     async def count(self) -> dict[str, Backlog]:
-        """Return the backlog by component. Raises what the store raises."""
+        """Return the backlog by component. Errors of the store propagate."""
         return {
             component: Backlog(
                 await self._count_rows(component, "message", _sent_at),
@@ -60,7 +60,7 @@ class BacklogCounter:
         }
 
     async def _count_rows(self, component: str, kind: Listed, time_of: Callable[[Row], float]) -> Pile:
-        """Count the rows whose time has come."""
+        """Count the rows of one kind. Reminders count only if they are due."""
         pile, after, limit, read, size = Pile(), None, FIRST_PAGE_ROWS, 0, 0
         while read < ROWS_MAX and size < BYTES_MAX:
             rows = await self._store.entries(component, kind, None, after, limit)
@@ -82,8 +82,8 @@ class BacklogCounter:
         if not pile.is_partial or pile.count == ROWS_MAX:
             self._searched.pop(component, None)
             return pile
-        # That listing is not ordered by time, so reminders of the future can hide overdue ones. A store finds what is
-        # due only by slot. Slots that had overdue reminders come first, so that an alarm ends with its cause.
+        # That listing is not ordered by time, so future reminders can hide overdue ones. A store finds what is due only
+        # by slot. Slots that had overdue reminders come first, so that an alert clears as soon as they are handled.
         declaration = self._table.declarations[component]
         is_daemon = declaration.kind.startswith("daemon")
         slots: list[Slot] = [*(self._table.claims.get(component, ()) if is_daemon else range(declaration.slots))]
@@ -102,7 +102,7 @@ class BacklogCounter:
         )
 
     async def _search(self, component: str, order: list[Slot], searched: dict[Slot, Pile]) -> None:
-        for slot in order:  # what an earlier count has found must not outlast a search that ends early
+        for slot in order:  # reset earlier results, which would go stale if this search ends early
             if slot in searched and searched[slot].count:
                 searched[slot] = Pile(is_partial=True)
         read, until = 0, time.monotonic() + SLOTS_SECONDS

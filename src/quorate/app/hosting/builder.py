@@ -1,4 +1,4 @@
-"""Builds the indexes of one component. The owner of its slot 0 does that, and the owners of the keys write the rows.
+"""Builds the indexes of one component. The owner of its slot 0 runs the build, and the keys' owners write the rows.
 
 Before the scan, every worker must write rows for all new values, and every slot must have been taken by one of them.
 Otherwise a key could appear behind the scan without its rows. The record is only ever replaced if it is unchanged, so a
@@ -38,7 +38,7 @@ RETRY_SECONDS: Final = 0.5
 MOVED_SECONDS: Final = 0.02
 REQUEST_SECONDS: Final = 30.0
 REST_FACTOR: Final = 2.0
-"""While the component serves calls, the scan rests this many times as long as it has worked."""
+"""While the component serves calls, the scan pauses for this multiple of the time that it has worked."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -67,7 +67,7 @@ class Builder:
         self._store = store
         self._generation = generation
         self._settled: tuple[int, int] | None = None
-        """The :meth:`_situation` in which nothing could be done at once."""
+        """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = ""
         self._warning = ""
 
@@ -112,7 +112,7 @@ class Builder:
             _log.warning("%s", text, exc_info=None if isinstance(error, QuorateError) else error)
 
     async def _step(self) -> tuple[bool, bool]:
-        """Change the record once. Returns whether there was no change, and whether to look again after a pause."""
+        """Change the record once. Returns whether there was no change, and whether to check again after a pause."""
         stored, revision = await read_builds(self._client, self._name)
         builds = stored or Builds(self._generation)
         workers = self._table.workers.values()

@@ -1,10 +1,10 @@
-"""What the keys of a worker share: the time of its event loop, its threads, and its store.
+"""The resources that the keys of a worker share: event loop time, its threads, and its store.
 
 An invocation starts only if there is room for it. Otherwise its key waits in the *line* of the method, where the call
 can still be refused. Lines get equal parts of the loop's time, and the keys of a line take turns.
 
 User code gets a slice of each pass of the loop. Between two slices the worker reads its sockets, answers, and renews
-its session, however much work waits.
+its session, no matter how much work is waiting.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from quorate.app.hosting.admission import Flood
 __all__ = ["Capacity", "Line"]
 
 SLICE_SECONDS: Final = 0.01
-"""For how long invocations start on arrival in one pass of the loop."""
+"""The time per pass of the loop during which invocations start as soon as they arrive."""
 SERVE_SECONDS: Final = 0.005
 """The part of a pass that the lines share."""
 TICK_SECONDS: Final = 0.002
-"""Noticing the end of a pass costs a system call, so the worker looks for it only after this much work."""
+"""Noticing the end of a pass costs a system call, so the worker checks for it only after this much work."""
 PACE_STARTS: Final = 32
 PACE_PERIODS: Final = 3
 """The pace of a line is the best of this many periods, so that one slow call does not predict a long wait."""
 
 
 class Key(Protocol):
-    """What a line needs of :class:`KeyQueue`."""
+    """The method of :class:`KeyQueue` that a line uses."""
 
     def take_turn(self, line: BaseLine) -> None: ...
 
 
 @final
 class Line(BaseLine):
-    """The keys that wait for the worker with an invocation of one method, and what is known about that method."""
+    """The keys that wait for the worker with an invocation of one method, and the statistics of that method."""
 
     __slots__ = ("_paces", "_period_began", "_starts", "calls", "flood")
 
@@ -79,7 +79,7 @@ class Line(BaseLine):
         self.calls -= self.keys.pop(key)
 
     def count_turn(self, now: float) -> None:
-        """Note that an invocation starts which has waited here."""
+        """Record the start of an invocation that has waited in this line."""
         if self._starts % PACE_STARTS == 0:
             if self._starts:
                 self._paces.append((now - self._period_began) / PACE_STARTS)
@@ -88,7 +88,7 @@ class Line(BaseLine):
         self._starts += 1
 
     def forget_pace(self) -> None:
-        """The line is empty, so the time until the next turn says nothing."""
+        """Reset the pace of an empty line, because idle time would distort it."""
         self._paces.clear()
         self._starts, self.pace = 0, 0.0
 
@@ -107,7 +107,7 @@ class Capacity(BaseCapacity):
         self._wake_at = math.inf
 
     def line(self, component: str, method: str, kind: str, *, uses_thread: bool = False) -> Line:
-        """Return the line of a method. Messages have another one than calls, so they keep a share under a flood."""
+        """Return the line of a method. Messages and calls have separate lines, so they keep a share under a flood."""
         line = self._lines.get((component, method, kind))
         if line is None:
             threads = self._threads.setdefault(component, Threads()) if uses_thread else None
@@ -120,7 +120,7 @@ class Capacity(BaseCapacity):
         self.wake()
 
     def check_slice(self) -> None:
-        """Look at ``spent``, which has passed ``TICK_SECONDS``."""
+        """Check whether the slice is used up. Called when ``spent`` exceeds ``TICK_SECONDS``."""
         self.is_full = self.spent > SLICE_SECONDS
         self.wake()
 

@@ -1,4 +1,4 @@
-"""Chores, which are the stored work that is due at some time, and how an attempt at one can end. Pure."""
+"""Chores (stored work with a due time), and the possible results of an attempt at one. Pure."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Absent(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """The attempt was counted."""
+    """The attempt has failed, and counts toward the retry limit."""
 
     error: str
     failures: int
@@ -73,7 +73,7 @@ class Failed(NamedTuple):
 
 
 class Prevented(NamedTuple):
-    """The attempt does not count. With ``owner``, the cause is in the receiver, so other messages need not try."""
+    """The attempt does not count. With ``owner``, the cause is in the receiver, so its other messages wait too."""
 
     error: QuorateError
     owner: Claim | None = None

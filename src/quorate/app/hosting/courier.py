@@ -1,4 +1,4 @@
-"""Runs the chores that are due, so that a slow, failing or absent receiver holds up only its own.
+"""Runs the chores that are due, so that a slow, failing or absent receiver delays only its own chores.
 
 ::
 
@@ -6,10 +6,10 @@
       ▲           ▲                       │
       └───────────┴── after a pause ──────┘
 
-A chore that waits has a hint in the agenda or in a backlog, or none at all, and never a task. Each component has a
-backlog with a budget of its own for each kind of work, and within it each receiving key has a window. A queue whose
-receiver has no owner is blocked until the placement changes. One whose receiver fails tries a single chore after a
-pause.
+A chore that waits has a hint in the agenda or in a backlog, or none at all, but never an asyncio task. Each component
+has a backlog with a budget of its own for each kind of work, and within it each receiving key has a window. A queue
+whose receiver has no owner is blocked until the placement changes. A queue whose receiver fails tries a single chore
+after a pause.
 
 The rows of a slot do not say where a message goes. So a pair that was read from the store is first *routed*: its first
 message is read, and the pair joins the queue of its receiver.
@@ -54,24 +54,24 @@ BUDGETS: Final[dict[Task, tuple[int, int]]] = {
     "reminder retry": (32, 1),
     "sweep": (512, 512),  # as many as a pipelined key can create during one commit
 }
-"""How many chores start at a time for one component, and the first window of one receiver."""
+"""How many chores start at a time for one component, and the initial window of one receiver."""
 WINDOW_MAX: Final = 128
 WINDOW_SECONDS: Final = 0.5
 """The window of a receiver is the number of messages that it handles in about this time."""
 TURN_SECONDS: Final = 0.5
-"""A chore that takes longer lets another one start."""
+"""A chore that runs longer than this stops counting against the budget, so that another one can start."""
 PASS_CHORES: Final = 32
 """How many chores of one backlog start in one pass of the event loop."""
 FAILURE_SECONDS: Final = 0.01
-"""Retries that fail again follow each other at this distance, so that they take a small part of the worker."""
+"""The minimum interval between retries that fail again, so that they use little of the worker's time."""
 OVERDUE_MAX: Final = 1000
 """Reading a slot pauses while this many pairs wait to be routed, or this many sweeps to be done."""
 QUICK_RETRIES: Final = 4
 QUICK_SECONDS: Final = 0.05
-"""A receiver that has moved or lost a connection is soon tried again, a few times."""
+"""A receiver that has moved or lost a connection gets a few quick retries."""
 PROBE_SECONDS_MAX: Final = 10.0
 PROBES_PER_SECOND: Final = 100
-"""Then the pauses grow to the first limit, or further if many receivers would exceed the second."""
+"""Later pauses grow to ``PROBE_SECONDS_MAX``, or further if the probes of many receivers would exceed this rate."""
 STALL_SECONDS: Final = 60.0
 STALLS_SHOWN: Final = 10
 HOLD_POLL_SECONDS: Final = 0.02
@@ -93,7 +93,7 @@ class Courier:
     ) -> None:
         self.agenda: Final = Agenda(facilities, self)
         self.rounds = 0
-        """The rounds of the janitor that are under way."""
+        """The number of janitor rounds in progress."""
         self._facilities = facilities
         self._loop = facilities.tasks.loop
         self._clock = facilities.runtime.clock
@@ -104,7 +104,7 @@ class Courier:
         self._backlogs: dict[tuple[Task, str], Backlog] = {}
         self._waiting: dict[Chore, Queue] = {}
         self._running: dict[Chore, bool] = {}
-        """With whether the chore has become due again meanwhile."""
+        """The running chores, each with whether it has become due again meanwhile."""
         self._starting: dict[Chore, Backlog] = {}
         self._held: set[Chore] = set()
         self._urgent: set[Chore] = set()
@@ -119,7 +119,7 @@ class Courier:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing runs, and nothing starts before the next timer or a change of the placement."""
+        """Whether the courier is idle until the next timer or the next change of the placement."""
         is_busy = self._running or self._is_advance_due or self._quick_pauses or self.rounds
         return self.agenda.is_idle and not (is_busy or any(backlog.has_ready for backlog in self._backlogs.values()))
 
@@ -131,7 +131,7 @@ class Courier:
     # Arriving
 
     def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None:
-        """Take note of the entries of a commit that has, or may have, been stored."""
+        """Schedule the chores of a commit that has been stored, or may have been."""
         previous = None
         for entry in entries:
             if entry.due is None and entry.kind != "reminder":
@@ -156,7 +156,7 @@ class Courier:
     def take(
         self, chore: Chore, receiver: Address | None = None, *, has_failed: bool = False, is_new: bool = True
     ) -> None:
-        """Run a chore in its turn. ``receiver`` is that of a message, if it is known."""
+        """Queue a due chore. ``receiver`` is the receiver of a message, if it is known."""
         if chore.owned.closing:
             self._forget(chore)
         elif chore in self._running:
@@ -197,7 +197,7 @@ class Courier:
         self.agenda.failures.pop(chore, None)
 
     async def wait_for_room(self, chore: Chore) -> None:
-        """Hold a reader back while many chores wait that depend on nothing but the store."""
+        """Pause the reader of a slot while many chores that depend only on the store are queued."""
         while chore.kind != "reminder" and (queue := self._waiting.get(chore)) is not None:
             is_sweep = chore.kind != "message"
             if not (is_sweep or queue.receiver is None):
@@ -208,7 +208,7 @@ class Courier:
             await self._room.wait()
 
     def refill(self) -> None:
-        """Look for dropped chores that there is room for, because a reader has ended."""
+        """Reload dropped chores if there is room for them. Called when a reader has finished."""
         self._wake()
 
     # Running
@@ -222,7 +222,8 @@ class Courier:
         self._is_advance_due = False
         for (task, _), backlog in self._backlogs.items():
             for _ in range(PASS_CHORES):
-                # Calls keep half of the store. Each backlog may run a few chores nevertheless, whose ends wake it.
+                # Half of the store's window is reserved for calls. Each backlog may still run a few chores, which wake
+                # it when they finish.
                 is_store_busy = 2 * self._store.requests >= self._store.size
                 if not backlog.can_start or (is_store_busy and 8 * backlog.running >= self._store.size):
                     break
@@ -238,7 +239,7 @@ class Courier:
             self._read_missing()
 
     def _read_missing(self) -> None:
-        """Read dropped chores again, a few slots at a time, and only when those before them have found their queues."""
+        """Read dropped chores again, a few slots at a time, once the earlier ones have been routed."""
         routes = (backlog for (task, _), backlog in self._backlogs.items() if task == "route")
         if not (self.agenda.is_reading or any(backlog.has_ready for backlog in routes)):
             for backlog in self._backlogs.values():
@@ -332,7 +333,7 @@ class Courier:
         self._facilities.problems.add(chore.owned, chore.key, action, error, failures=failures, retry_at=retry_at)
 
     def _action(self, chore: Chore, queue: Queue | None = None) -> str:
-        """Return what ``quorate app status`` calls a chore."""
+        """Return the label of a chore in ``quorate app status``."""
         if chore.kind == "reminder":
             return f"on_reminder({chore.name.decode(errors='replace')!r})"
         if chore.kind != "message":
@@ -395,7 +396,7 @@ class Courier:
                     self._unblock(queue)
 
     async def watch_stalls(self) -> None:
-        """List the queues in ``quorate app status`` whose first chore has waited for long. Never returns."""
+        """List the queues in ``quorate app status`` whose first chore has waited too long. Never returns."""
         while True:
             await asyncio.sleep(STALL_SECONDS / 12)
             if self._has_closed_slots:
@@ -432,7 +433,7 @@ class Courier:
 
     @contextlib.asynccontextmanager
     async def hold(self, chore: Chore, start_by: float) -> AsyncIterator[None]:
-        """Hold a pair back, and then try it at once. Raises Rejected if it is busy until ``start_by``."""
+        """Pause a pair's delivery, and then retry it at once. Raises Rejected if it is busy until ``start_by``."""
 
         async def wait_while(is_busy: Callable[[], bool]) -> None:
             while is_busy():

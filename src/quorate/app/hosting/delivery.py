@@ -30,7 +30,7 @@ __all__ = ["MESSAGE_SECONDS", "Delivery"]
 MESSAGE_SECONDS: Final = 30.0
 """The time limit of a message whose method has none."""
 ANSWER_SECONDS: Final = 2.0
-"""A message starts only while its sender waits this much longer than it may run, or a timeout would not be counted."""
+"""A message starts only if its sender will wait this long past its time limit, so that a timeout is counted."""
 NO_RECEIPT: Final = Receipt(0)
 
 _decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
@@ -67,7 +67,7 @@ class Delivery(Incoming):
         self._releases = 0
         self._is_alone = False
         self._turn_holders = 0
-        """A suspect has the worker to itself until it is answered, and its code has ended or was interrupted."""
+        """No other suspect runs until this one is answered, and its code has ended or was interrupted."""
 
     def _clean_up(self, state: StateView, has_failed: bool) -> Awaitable[None] | None:
         if has_failed and self._is_alone and self._trials.is_alive():  # the worker has survived the attempt
@@ -90,7 +90,7 @@ class Delivery(Incoming):
                 self._trials.leave()
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
-        """See :class:`Invocation`. A message that can never finish has failed, so that it is set aside in the end."""
+        """See :class:`Invocation`. A message that can never finish counts as failed, so it is eventually set aside."""
         if isinstance(error, TooLarge):
             error = CallFailed(str(error), type="TooLarge", text=str(error))
         elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
@@ -128,7 +128,7 @@ class Delivery(Incoming):
         return None
 
     async def _check_current(self, key: KeyState) -> None:
-        """Raise Moved for the copy of a former owner, whose receipt may have been released."""
+        """Raise Moved for a late copy from the sender's former owner, because its receipt may have been released."""
         if self.extra.sender is None:
             if key.slot.storage.formats.releases_receipts:
                 raise Moved("the message does not name its sender, so it may be a late copy; it was not run")
@@ -136,7 +136,7 @@ class Delivery(Incoming):
             raise Moved("this is a late copy of a message that has left its outbox; it was not run again")
 
     async def _prepare_trial(self, key: KeyState) -> None:
-        """Store the mark that shows this attempt if it ends the worker; see ``trials.py``."""
+        """Store a mark that identifies this attempt if it crashes the worker; see ``trials.py``."""
         epoch = key.slot.epoch
         step = next_step(self._last.epoch, self._last.suspect == self._sequence, epoch)
         if step == "run":

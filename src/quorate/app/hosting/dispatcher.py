@@ -71,7 +71,7 @@ class Dispatcher(BaseDispatcher):
             )
 
     def close(self) -> None:
-        """The caller is gone."""
+        """Abandon the open calls, because the caller has disconnected."""
         self.open = False
         for incoming in list(self._calls.values()):
             incoming.abandon()
@@ -81,8 +81,8 @@ class Dispatcher(BaseDispatcher):
 class RemoteDispatcher(Dispatcher):
     """Serves a connection. While its peer is behind with reading answers, its further calls wait.
 
-    A call says when it was sent, by the caller's clock. The quickest call shows how the two clocks differ, and whatever
-    another call takes longer is time that it has spent in buffers. That time counts against its deadline.
+    A call says when it was sent, by the caller's clock. The fastest call gives the offset between the two clocks, and
+    any extra delay of another call is time that it has spent in buffers. That time counts against its deadline.
     """
 
     _connection: Connection
@@ -109,7 +109,7 @@ class RemoteDispatcher(Dispatcher):
             self._host.cast_not_run(message, error)
 
     def _must_wait(self, message: Message) -> bool:
-        """Return whether a cast waits for the next pass of the loop. Nobody would send it again if it was refused."""
+        """Return whether a cast waits for the next pass of the loop. A refused cast is never sent again."""
         if not (self.open and isinstance(message, Call) and self._host.is_crowded(message)):
             return False
         asyncio.get_running_loop().call_soon(self._resume)
@@ -122,7 +122,7 @@ class RemoteDispatcher(Dispatcher):
             self.receive(messages)
 
     def close(self) -> None:
-        """The peer is gone. Its casts do not depend on it."""
+        """Handle the peer's disconnect. Its queued casts still run."""
         self._held = [message for message in self._held if not message.id]
         self._connection.is_congested = False
         self._resume()

@@ -28,7 +28,7 @@ async def serve_erasing(host: Host, owned: OwnedSlot, request: Erase | Release, 
             raise Moved(f"the slot of {owned.definition.name} is moving; try again")
         with contextlib.closing(owned.open(key)) as state:
             if hasattr(owned.definition.cls, "__quorate_program__") and await is_open_run(state):
-                raise Rejected(  # its parents would wait for ever
+                raise Rejected(  # its parents would wait forever
                     f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
                     "`quorate app runs` first"
                 )

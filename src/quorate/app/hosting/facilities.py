@@ -1,4 +1,4 @@
-"""What a worker needs to run user code."""
+"""The shared services with which a worker runs user code."""
 
 from __future__ import annotations
 
@@ -24,4 +24,4 @@ class Facilities:
     problems: Problems
     capacity: Capacity = field(default_factory=Capacity)
     used: dict[Any, None] | None = None
-    """In a test, the instances that were created or invoked. Only these can be busy, so it need not check the rest."""
+    """In a test, the instances that were created or invoked. Only these can be busy, so the test skips the rest."""

@@ -1,7 +1,7 @@
 """Answers searches from the store, without activating keys.
 
-A page counts only if the store still has the seal of a build that was complete before the page was read. A worker that
-cannot keep an index up to date removes the seal before it writes, and a restored database has an older one.
+A page is valid only if the store still has the seal of a build that was complete before the page was read. A worker
+that cannot keep an index up to date removes the seal before it writes, and a restored database has an older one.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Finder:
         """The last build of each index that was seen complete."""
 
     async def serve(self, request: SearchRequest | ParseQuery) -> tuple[str, Any]:
-        """Return an empty text and the answer, or the progress of an index that is not complete and None."""
+        """Return ``("", answer)``, or ``(progress, None)`` if the index is not complete."""
         try:
             match request:
                 case Find(query, limit):
@@ -84,7 +84,7 @@ class Finder:
         prefix, hits, size, last = rows.start[:skip], dict[bytes, Hit](), 0, None
         for number, match in enumerate(matches, 1):
             head = _decode(query.component, match.key, match.head)
-            # The key may have changed since its row was read. Then its present row counts.
+            # The key may have changed since its row was read. In that case its current row applies.
             name = next((name for name in head.indexed if name.startswith(prefix)), None)
             if head.value and name is not None and rows.start <= name + match.key < rows.end:
                 hits[name[skip:] + match.key] = Hit(name[skip:], match.key, head.schema, head.value[0])
@@ -98,7 +98,7 @@ class Finder:
         return Page([hits[at] for at in positions], build, last)
 
     async def _sealed(self, query: Query, read: Callable[[IndexStore], Awaitable[tuple[T, bytes]]]) -> tuple[T, str]:
-        """Return what ``read`` has found in a complete index, and the id of its build."""
+        """Return the result of ``read`` on a complete index, and the id of its build."""
         if self._index_store is None:
             raise Unsupported(
                 f"the store {type(self._store).__name__} cannot search {query.component}.{query.index}: give it the "
@@ -121,7 +121,7 @@ class Finder:
         return result, build
 
     async def _look_up(self, query: Query, unsealed: str) -> str:
-        """Return the complete build of an index. The store has lost the build ``unsealed``, so that one is given up."""
+        """Return the complete build of an index. The build ``unsealed`` has lost its seal, and is invalidated."""
         while True:
             builds, revision = await read_builds(self._client, query.component)
             build = None if builds is None else builds.select("complete").get(query.index)
@@ -137,12 +137,12 @@ class Finder:
         return matches[0] if matches else None
 
     async def _family(self, query: Query, parts: bytes, low: bytes, high: bytes) -> bytes:
-        """Return the first family from ``low`` on and before ``high`` that follows some parts, or empty bytes."""
+        """Return the first family after ``parts`` with ``low <= family < high``, or empty bytes."""
         match = await self._first(query, parts + low, parts + high)
         return b"" if match is None else match.name[len(index_prefix(query.index, query.version) + parts) :][:1]
 
     async def _check_bounds(self, query: Query) -> None:
-        """Raise InvalidArgument if Python could not compare the bounds with all parts, which would be left out."""
+        """Raise InvalidArgument if some rows cannot be compared with the bounds, and so would be silently omitted."""
         family = query.family
         for low, high in ((prefix_end(END), family), (prefix_end(family), b"\xff")) if family else ():
             if other := await self._family(query, query.parts, low, high):
@@ -162,7 +162,7 @@ class Finder:
         return Query.of((query.component, query.index, query.version), parts, since, before, query.reverse)
 
     async def _parse_part(self, query: Query, parts: bytes, text: str) -> bytes:
-        """Read a text as the type that the index has after some parts."""
+        """Parse a string as the type that follows ``parts`` in the index."""
         family = await self._family(query, parts, prefix_end(END), b"\xff") or b"s"
         try:
             part = parse_part(text, family)

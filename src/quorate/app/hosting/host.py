@@ -1,6 +1,7 @@
 """The slots that this worker owns, and the activations in them.
 
-``core/dispatching.pxi`` passes a call to its activation. This file serves the calls that find none, or no settled slot.
+``core/dispatching.pxi`` passes a call to its activation. This file serves calls without an activation, or for a moving
+slot.
 
 Keys of sharded components are activated by their first call and deactivated when they are idle. Singletons and daemons
 are active as long as this worker owns their slot.
@@ -51,9 +52,9 @@ PARK_SECONDS: Final = 0.1
 """How long a call waits for its claim to arrive here, if the caller has seen the claim earlier than this worker, or for
 the next owner of a slot that is being handed over."""
 CAST_PARKS: Final = 100
-"""A cast waits this many times as long, because no caller would send it again."""
+"""A cast waits this many times as long, because no caller would resend it."""
 PARKED_MAX: Final = 10_000
-"""The most calls that wait in this way for one slot."""
+"""The maximum number of parked calls for one slot."""
 ACTIVATING_MAX: Final = 64
 """How many keys of one component are activated at a time. The others wait, for example after the loss of a worker."""
 SWEEP_SECONDS: Final = 1.0
@@ -111,7 +112,7 @@ class Host(BaseHost):
         self._provide = provide
         self._definitions = definitions
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
-        """Deactivations and repairs under way. A key waits for its own, also if its slot was lost and has come back."""
+        """Deactivations and repairs in progress. A key waits for its own, even if its slot was lost and regained."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
         self._activation_limits = {name: asyncio.Semaphore(ACTIVATING_MAX) for name in definitions}
@@ -169,7 +170,7 @@ class Host(BaseHost):
         return self._activate(owned, incoming.call.key)
 
     def _check_line(self, owned: OwnedSlot, incoming: Incoming) -> None:
-        """Refuse a call for which the worker has no time before its key is activated for nothing."""
+        """Refuse a call that cannot start in time, before any work is spent on activating its key."""
         line, timeout = incoming.line, incoming.timeout
         if line.pace and timeout:
             now = time.monotonic()
@@ -190,7 +191,7 @@ class Host(BaseHost):
         return Moved(text) if claim is None or claim.epoch <= call.epoch else MovedTo(text, claim)
 
     def _serve_again(self, invocations: Iterable[Invocation]) -> None:
-        """Find a new place for invocations that have not started."""
+        """Dispatch again the invocations that have not started."""
         for invocation in invocations:
             try:
                 if not isinstance(invocation, Incoming):
@@ -252,7 +253,7 @@ class Host(BaseHost):
                 "dropped", definition, describe(definition, call.key, call.slot), method, reason
             )
 
-    # Work of the worker's own
+    # Invocations that the worker starts
 
     async def _remind(self, chore: Chore) -> Verdict:
         if chore.owned.is_adopted or not reminders.has_reminders(chore.owned.definition):
@@ -260,7 +261,7 @@ class Host(BaseHost):
         return await reminders.deliver(chore, functools.partial(self.invoke, chore.owned, chore.key), self.trials)
 
     def invoke(self, owned: OwnedSlot, key: bytes, invocation: Invocation) -> None:
-        """Run an invocation of this worker's own in a key. Raises NotHappened."""
+        """Run an invocation that the worker itself starts. Raises NotHappened."""
         if owned.closing or not self.is_alive():
             raise Moved(f"{owned.describe(key)} does not belong to this worker any more")
         (owned.activations.get(key) or self._activate(owned, key)).receive_own(invocation)
@@ -381,7 +382,7 @@ class Host(BaseHost):
                         self._deactivate(activation, "idle")
 
     def _evict(self, name: str) -> bool:
-        """Deactivate one of the keys that have been idle for longest. Returns whether there was one."""
+        """Deactivate one of the least recently used idle keys. Returns whether there was one."""
         checks = self._idle_checks[name]
         busy: list[IdleCheck] = []
         is_evicted = False

@@ -1,4 +1,4 @@
-"""Incoming calls as invocations: what calls and reads need beyond ``core/invocation.pxi``, and casts and streams."""
+"""Incoming calls, reads, casts and streams as invocations. They extend ``core/invocation.pxi``."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Incoming(Invocation):
         self.send(msgspec.structs.replace(encode_error(self.call.id, error), is_open=is_open))
 
     def abandon(self) -> None:
-        """The caller does not wait any more. A call that has started goes on; a read or a stream ends."""
+        """Handle a caller that has stopped waiting. A started call continues; a read or a stream is canceled."""
         self.start_by = 0.0
         if self.task is not None and (self.is_read or self.is_stream) and not self.is_answered:
             self.task.cancel()
@@ -107,7 +107,7 @@ class Cast(Incoming):
         self._not_run = not_run
 
     def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
-        """See :class:`Invocation`. Nobody would notice a result that still has to be awaited."""
+        """See :class:`Invocation`. An awaitable result is awaited here, because a cast has no caller to notice it."""
         return resolve(Incoming.run(self, component, state))
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
@@ -148,7 +148,7 @@ class Stream(Incoming):
             raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
 
     def add_credit(self, values: int) -> None:
-        """The caller accepts further values."""
+        """Allow the stream to send this many more values."""
         self._credits = min(self._credits + values, CREDITS)
         if self._room is not None and not self._room.done():
             self._room.set_result(None)

@@ -1,4 +1,4 @@
-"""A worker's part in indexes: what it does before it writes, and what it does for the builder."""
+"""A worker's role in indexes: its checks before it writes, and its answers to the builder's requests."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Indexes:
             task.cancel()
 
     def work(self) -> str:
-        """Return what is being built, or an empty text."""
+        """Describe the build in progress, or return an empty string."""
         return next((f"an index of {name}" for name, builder in self._builders.items() if builder.is_busy), "")
 
     def went_back(self, rejoin: Callable[[], None]) -> None:
@@ -79,7 +79,7 @@ class Indexes:
     # Joining
 
     async def join(self) -> None:
-        """Check the store, and give up the indexes that this worker cannot keep up to date.
+        """Check the store, and invalidate the indexes that this worker cannot keep up to date.
 
         This runs after each registration, before the worker claims. A builder writes the record first and looks for
         workers next, so one of the two always notices the other.
@@ -141,7 +141,7 @@ class Indexes:
             removing = builds.select("removing") if builds.generation == generation else {}
             new = replace(builds.without([name for name in broken if name not in removing]), generation=generation)
             if new == builds or await write_builds(client, component, new, revision):
-                for name in broken:  # also if another worker has changed the record, because it may have died then
+                for name in broken:  # even if another worker changed the record: it may have died right after
                     await store.seal(component, name, b"")
                 return
             builds, revision = await read_builds(client, component)
@@ -168,7 +168,7 @@ class Indexes:
         return [int(owned.slot_id[1]) for owned in slots]
 
     async def reindex(self, request: Reindex) -> Reindexed:
-        """Give some keys of this worker the rows that their values should have."""
+        """Bring the index rows of some keys of this worker in line with their values."""
         component = request.component
         indexer, definition = self._start_writing(component, request.versions), self._definitions[component]
         slots = [self._host.owned.get((component, definition.slot_of(key))) for key in request.keys]
@@ -191,7 +191,7 @@ class Indexes:
 
 
 async def _settle(state: KeyState) -> None:
-    """Wait until the commits of a key so far are stored, or can no longer be."""
+    """Wait until the pending commits of a key are stored, or can no longer take effect."""
     with contextlib.closing(state.slot.open(state.address.key, state.shown)) as current:
         if current.queue:
             await asyncio.gather(current.queue[-1].wait(), return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Invocations, and those that the worker itself starts. ``core/invocation.pxi`` has their life."""
+"""Invocations, and those that the worker itself starts. ``core/invocation.pxi`` has their life cycle."""
 
 from __future__ import annotations
 

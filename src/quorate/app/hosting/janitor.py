@@ -1,7 +1,7 @@
-"""Visits the keys of this worker's slots now and then, to erase those that have expired and to tidy the others.
+"""Periodically visits the keys of this worker's slots, to erase expired keys and to tidy the others.
 
-A row for each key that says when it is due would burden every write, and the cluster store reads all such rows of a
-slot whenever one is due. A round adds nothing to a write, and also finds what earlier releases have left.
+A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
+one is due. A round adds nothing to a write, and also finds what earlier releases have left.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
 REST_FACTOR: Final = 4.0
 REST_SECONDS_MAX: Final = 1.0
-"""While the worker serves calls, a round rests this many times as long as a page has taken."""
+"""While the worker serves calls, a round pauses after each page for this multiple of the page's duration."""
 TURN_SECONDS: Final = 5.0
 """How long an expired key may take to end its running calls."""
 
@@ -50,7 +50,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class Janitor:
-    """The rounds of one worker. Daemons have none, because they share their one head."""
+    """The rounds of one worker. Daemons get no rounds, because they share one head."""
 
     def __init__(self, host: Host, definitions: Iterable[Definition], storage: Storage, table: Table) -> None:
         self._host = host
@@ -177,7 +177,7 @@ class Janitor:
                         return min(now + TIDY_SECONDS, self._expires_at(owned, head))
                     await self._expire(owned, state)
                     head = state.latest
-        except Exception as error:  # one damaged key must not keep the others
+        except Exception as error:  # one damaged key must not block the others
             if not owned.closing:
                 owned.definition.warn_once(
                     f"cannot remove what has expired in {owned.describe(key)}: {error}", about="janitor"
@@ -188,7 +188,7 @@ class Janitor:
         return min(due, self._expires_at(owned, head))
 
     def _expires_at(self, owned: OwnedSlot, head: Head) -> float:
-        """Return the time of expiry, which is long past for a key whose count has yet to begin."""
+        """Return when a key expires. A key without a recorded write time gets 0, so that it is visited now."""
         expire = owned.definition.expire
         if expire is None or not (head.value or head.generations):
             return math.inf

@@ -1,4 +1,4 @@
-"""Which of the invocations that wait for an instance are refused. ``core/turns.pxi`` starts the others.
+"""Decides which of an instance's waiting invocations to refuse. ``core/turns.pxi`` starts the others.
 
 An invocation waits first for its key, and then in a line of ``capacity.py`` for the worker. A call that cannot finish
 in time does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.
@@ -24,13 +24,13 @@ from quorate.errors import CallCycle, Overloaded, RequestTimeout
 __all__ = ["KeyQueue"]
 
 CALLS_MAX: Final = 10_000
-"""A key takes no call while this many invocations wait for it. For casts and messages, the limit is QUEUE_MAX."""
+"""A key refuses calls while this many invocations wait for it. For casts and messages, the limit is QUEUE_MAX."""
 MARGIN_SECONDS: Final = 0.05
 MARGIN_SHARE: Final = 0.1
-"""The answer needs time to reach the caller. The smaller of these two is kept free for that."""
+"""The answer needs time to reach the caller. The smaller of these two margins is reserved for that."""
 REVIEW_SECONDS: Final = 0.1
 LONG_QUEUE: Final = 8
-"""A queue of more than this many calls is checked at that interval, because estimates change."""
+"""A queue of more than this many calls is checked every ``REVIEW_SECONDS``, because estimates change."""
 
 
 class KeyQueue(BaseActivation):
@@ -127,7 +127,7 @@ class KeyQueue(BaseActivation):
         """Return the last moment at which a call is worth starting."""
         timeout, line = call.timeout, call.line
         latest = call.start_by - min(MARGIN_SECONDS, timeout * MARGIN_SHARE)
-        if call.limit is None:  # a method with a limit of its own goes on after its caller's deadline
+        if call.limit is None:  # a method with a limit of its own runs past its caller's deadline
             if self._longest or not (line.keys or call.is_late):
                 latest -= min(line.durations.total, self._longest)
             else:
@@ -139,7 +139,7 @@ class KeyQueue(BaseActivation):
         return latest
 
     def _waits_for_worker(self, line: Line) -> bool:
-        """Return whether the calls of other keys hold this key up more than its own do."""
+        """Return whether the calls of other keys delay this key more than its own calls do."""
         if self._line is None and (self._running or self._uncommitted):
             return False
         return not self.is_open or len(line.keys) >= max(len(self.waiting), 1)  # activations take turns too
@@ -196,12 +196,12 @@ class KeyQueue(BaseActivation):
         self._review_by(at)
         if self._line is not None and (queue := self._next_queue()) and queue[0].line is self._line:
             self._line.join(self, len(kept))
-        else:  # the call for which it has waited may be gone
+        else:  # the call for which the key joined the line may be gone
             self._leave_line()
             self.wake()
 
     def _refuse_cycle(self, invocation: Invocation, blockers: list[Invocation]) -> None:
-        """A task of a call has called the same key, and that call is still running: it seems to wait for the task."""
+        """Refuse a task's call to its own key if the call that started the task still runs and may be awaiting it."""
         if invocation in self.waiting and any(blocker in self._running for blocker in blockers):
             self.waiting.remove(invocation)
             self._leave_line()

@@ -56,7 +56,7 @@ from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, 
 __all__ = ["Maintenance", "parse_key"]
 
 WAITING_SHARE: Final = 0.8
-"""The part of its time that a change may wait for its turn. The rest is for the commit, or for a definite refusal."""
+"""The share of its timeout that a change may spend waiting. The rest is for the commit, or for a definite refusal."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -221,7 +221,7 @@ def _decode(data: bytes) -> Request:
 
 
 def parse_key(definition: Definition, text: bytes) -> bytes:
-    """Return the stored form of a key that a person has typed: text or JSON, whose outer quotes are optional."""
+    """Return the stored form of a key that the operator typed: text or JSON, whose outer quotes are optional."""
     errors = []
     for data in (text,) if definition.key_type is str else (text, b'"%b"' % text):
         try:

@@ -1,7 +1,7 @@
 """Finds the messages and sweeps of daemons whose worker or node is gone for good.
 
-The slot of a daemon is the name of its worker or node, so nobody takes it over. The first worker of the component
-claims such a slot until its outbox is empty, or until that name returns. It does not activate the daemon.
+The slot of a daemon is the name of its worker or node, so no other worker takes it over. The first worker of the
+component claims such a slot until its outbox is empty, or until that name returns. It does not activate the daemon.
 
 It does the same whenever a result or a receipt of that slot is due. A store cannot list those across slots, so each
 worker records the slots of its daemons. The record of a slot is deleted after the last of its timed entries.
@@ -31,7 +31,7 @@ __all__ = ["watch_orphans"]
 PAUSE_SECONDS: Final = 0.2
 BUSY_SECONDS: Final = 2.0
 IDLE_SECONDS: Final = 60.0
-"""How often the store is read while there are orphans, and while there are none and no worker comes or goes."""
+"""The polling intervals with and without orphans. A worker that joins or leaves also triggers a read."""
 PAGE_ROWS: Final = 16
 
 _log = logging.getLogger("quorate.app")

@@ -1,10 +1,10 @@
 """Delivers the messages that keys have stored with ``self.send()``.
 
-The next messages from one key to another travel together, and each names the one before it, so the receiver keeps
-their order. A message is deleted after its receiver has committed it. A crash in between sends it again, and the
+Consecutive messages from one key to another are sent as a batch, and each names the one before it, so the receiver
+keeps their order. A message is deleted after its receiver has committed it. A crash in between sends it again, and the
 receiver recognizes its sequence number.
 
-A message whose method keeps failing is set aside. An earlier attempt may still be on its way then, so the receiver is
+A message whose method keeps failing is set aside. An earlier attempt may still be in flight then, so the receiver is
 first told to skip the number. An operator can therefore retry the message without its taking effect twice.
 """
 
@@ -92,7 +92,7 @@ def new_message(
 
 
 def receiver_of(entry: Entry) -> Address:
-    """Return the receiver of a stored message. Only a daemon has its slot yet; see :meth:`Outbox.locate`."""
+    """Return the receiver of a stored message. Its slot is set only for a daemon; see :meth:`Outbox.locate`."""
     message = _decode(entry.value or b"")
     return Address(message.component, message.place, message.key)
 
@@ -117,13 +117,13 @@ class Outbox:
         return Address(receiver.component, 0 if definition is None else definition.slot_of(receiver.key), receiver.key)
 
     def action(self, receiver: Address) -> str:
-        """Return what ``quorate app status`` calls the messages to a receiver."""
+        """Return the label of the messages to a receiver in ``quorate app status``."""
         definition = self._definitions.get(receiver.component)
         shown = receiver.component if definition is None else describe(definition, receiver.key, receiver.slot)
         return f"send to {shown}"
 
     async def route(self, chore: Chore, *, is_urgent: bool) -> Verdict:
-        """Find out where a pair goes, without loading its sender. ``is_urgent`` ignores the pause after a failure."""
+        """Look up a pair's receiver without loading its sender. ``is_urgent`` ignores the pause after a failure."""
         storage = chore.owned.state.storage
         sender = Address(*chore.owned.slot_id, chore.key)
         entries = await storage.read(storage.store.scan(sender, "message", chore.name, prefix_end(chore.name), 1))
@@ -188,7 +188,7 @@ class Outbox:
                 self._problems.count("set aside", chore.owned.definition, state.shown, target, message.error)
                 verdict = Done(True)
                 await state.load()
-                while state.latest.is_erasing:  # which would delete this one too
+                while state.latest.is_erasing:  # the erase would delete this entry too
                     await state.unbundle()
                 break
         if changes:
@@ -199,7 +199,7 @@ class Outbox:
         self, sender: tuple[str, Slot, bytes] | None, receiver: Address, owner: Claim, entries: list[Entry],
         messages: list[StoredMessage], since: float, now: float,
     ) -> list[Call]:  # fmt: skip
-        """Return the calls for those of the first messages that can travel together."""
+        """Return the calls for the leading messages that can be sent as one batch."""
         definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
         keeps_order = self._table.workers[owner.worker].orders_messages
         calls: list[Call] = []
@@ -224,7 +224,7 @@ class Outbox:
             )  # fmt: skip
             calls.append(call)
             after = sequence_of(entry.name)
-            if message.failures:  # it will probably fail again, and the others would be sent in vain
+            if message.failures:  # it will probably fail again, so sending the others would be wasted
                 break
         for number, extra in enumerate(reversed(extras), 1):
             extra.inherited = number
@@ -233,7 +233,7 @@ class Outbox:
     def _judge(
         self, state: KeyState, changes: Changes, entry: Entry, message: StoredMessage, error: QuorateError, owner: Claim
     ) -> Verdict:
-        """Return the verdict on an attempt that has ended with an error, and add its count to the changes."""
+        """Return the result of an attempt that ended with an error, and record a counted failure in ``changes``."""
         storage = state.slot.storage
         now = storage.clock.now()
         if isinstance(error, Indeterminate) or (isinstance(error, Moved) and not changes):

@@ -18,7 +18,7 @@ __all__ = ["OwnedSlot"]
 
 @final
 class OwnedSlot(BaseOwnedSlot):
-    """One ownership of a slot. If the worker claims the slot again, that is another object with another epoch."""
+    """One period of owning a slot. Claiming the slot again creates a new object with a new epoch."""
 
     __slots__ = ("definition", "is_adopted", "is_moving", "nested_from", "running_jobs", "since", "slot_id", "state")
 
@@ -43,7 +43,7 @@ class OwnedSlot(BaseOwnedSlot):
         self.is_moving = False
         """Whether another worker is taking the slot over."""
         self.activations: dict[bytes, Any] = {}
-        """By key. Only the host uses them."""
+        """The activations by key. Only the host uses them."""
         self.running_jobs = 0
 
     def describe(self, key: bytes) -> str:
@@ -51,5 +51,5 @@ class OwnedSlot(BaseOwnedSlot):
         return describe(self.definition, key, self.slot_id[1])
 
     def open(self, key: bytes) -> KeyState:
-        """Return the state of a key. Its user has to close it."""
+        """Return the state of a key. The caller must close it."""
         return self.state.open(key, self.describe(key))

@@ -1,4 +1,4 @@
-"""What fails in this worker, for ``quorate app status``.
+"""The current failures in this worker, for ``quorate app status``.
 
 A worker that has problems keeps them in one row of the store, which belongs to its session::
 
@@ -52,7 +52,7 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     subject: str
     """The component with its key. The jobs of an app are the keys of a component ``jobs``."""
     action: str
-    """What fails: a method of the component, or the run of a job."""
+    """The failing action: a method of the component, or the run of a job."""
     error: str
     failures: int
     failed_at: float
@@ -70,11 +70,11 @@ class Problems:
 
     def __init__(self) -> None:
         self.outcomes: Final[dict[str, Outcomes]] = defaultdict(Outcomes)
-        """By component."""
+        """The outcomes of calls, by component."""
         self._counts: dict[tuple[str, str], Problem] = {}
         self._unreachable: list[Problem] = []
         self._problems: dict[str, dict[ProblemId, Problem]] = {}
-        """By component, the latest one last."""
+        """The problems by component, oldest first."""
         self._changed = asyncio.Event()
 
     def add(
@@ -90,10 +90,10 @@ class Problems:
     ) -> None:
         """Add or update a problem of a slot that this worker owns.
 
-        By default it has failed now, and once more than before.
+        By default, the time of the failure is now, and the count of failures grows by one.
         """
         if owned.closing or isinstance(error, Moved):
-            return  # it goes on with the next owner or activation
+            return  # the next owner or activation continues the work
         if isinstance(error, QuorateError):
             kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
             error = f"{kind}: {text}"
@@ -149,7 +149,7 @@ class Problems:
 
     def remove(self, owned: OwnedSlot, key: bytes, action: str) -> None:
         """Remove a problem, if there is one, because the action has succeeded."""
-        if self._problems:  # rarely
+        if self._problems:  # usually empty
             self._discard(owned.slot_id[0], [(owned.slot_id, key, action)])
 
     def disown(self, slot_id: SlotId) -> None:
@@ -168,7 +168,7 @@ class Problems:
     async def publish(self, write: Callable[[bytes | None], Awaitable[None]]) -> None:
         """Write the row when it changes, and delete it when no problem is left. Never returns."""
         while True:
-            # The row is written again now and then, because counts expire and a lost session deletes it.
+            # The row is rewritten periodically, because counts expire and a lost session deletes it.
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), 10 * WRITE_SECONDS if self._counts or self._unreachable else None)
             self._changed.clear()
@@ -196,10 +196,10 @@ def first_line(error: str, length_max: int = ERROR_MAX) -> str:
 
 async def read_problems(client: Client) -> dict[str, list[Problem]]:
     """Return the problems of all workers of an app, by worker."""
-    found: dict[str, list[Problem]] = {}
+    by_worker: dict[str, list[Problem]] = {}
     for row in await client.range(prefix=PROBLEMS):
         try:
-            found[row.key.decode().removeprefix(PROBLEMS)] = msgspec.json.decode(row.value, type=list[Problem])
+            by_worker[row.key.decode().removeprefix(PROBLEMS)] = msgspec.json.decode(row.value, type=list[Problem])
         except msgspec.DecodeError as error:  # written by a later version  # noqa: PERF203
             _log.warning("ignored the key %r of the app, which cannot be read: %s", row.key, error)
-    return found
+    return by_worker

@@ -1,7 +1,8 @@
 """Chores that are due, in one queue for each receiver, with the budgets that decide which start. Pure.
 
 A backlog keeps a bounded number of hints. For those that it drops, it remembers only where they are stored, and asks
-for them again when it has room. The long queues lose theirs first, so a slow receiver cannot crowd out the others.
+for them again when it has room. The longest queues lose their hints first, so a slow receiver cannot crowd out the
+others.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from quorate.app.model.clock import Alarm
 __all__ = ["Backlog", "Queue"]
 
 HINTS_MAX: Final = 20_000
-"""The most chores that wait in one backlog. Half as many receivers may have one."""
+"""The maximum number of waiting chores in one backlog. It may have half as many queues."""
 RUNNING_MAX: Final = 1000
 
 
@@ -32,7 +33,7 @@ class Queue:
         self.window = window
         self.running = 0
         self.waiting: OrderedDict[Chore, float] = OrderedDict()
-        """With the time since which each waits."""
+        """The waiting chores, each with the time at which it was queued."""
         self.dropped: dict[Source, None] = {}
         self.obstacle = ""
         """Why the queue is blocked; empty if it is not."""
@@ -72,13 +73,13 @@ class Backlog:
 
     @property
     def can_block(self) -> bool:
-        """Whether another queue may be blocked. Those that move always keep a half of the room."""
+        """Whether another queue may be blocked. Half of the queues are reserved for receivers that make progress."""
         return self._blocked < HINTS_MAX // 4
 
     def add(self, receiver: Hashable, chore: Chore, now: float, *, is_new: bool, must_fit: bool) -> Queue | None:
         """Add a chore, and return its queue. Returns None if the chore was dropped.
 
-        A chore that ``is_new`` does not pass those that were dropped before it, or they might never get room.
+        A chore that ``is_new`` does not overtake the chores that were dropped before it, or they might never get room.
         """
         queue = self.queues.get(receiver)
         if queue is None:
@@ -130,13 +131,13 @@ class Backlog:
         self.update(queue)
 
     def set_obstacle(self, queue: Queue, obstacle: str) -> None:
-        """Block a queue, or let it go on if ``obstacle`` is empty."""
+        """Block a queue, or unblock it if ``obstacle`` is empty."""
         self._blocked += bool(obstacle) - bool(queue.obstacle)
         queue.obstacle = obstacle
         self.update(queue)
 
     def update(self, queue: Queue) -> None:
-        """Take note of a change of a queue."""
+        """Update the bookkeeping after a queue has changed."""
         if queue.waiting and queue.running < queue.window and not queue.obstacle:
             self._ready[queue] = None
         else:

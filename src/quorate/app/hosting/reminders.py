@@ -34,7 +34,7 @@ NAME_MAX: Final = 100
 LIMIT_SECONDS: Final = 30.0
 DEATH_PAUSE_SECONDS: Final = 10.0
 DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
-"""A reminder is never given up, so one that kills its worker has to become rare."""
+"""A reminder is retried forever, so one that crashes its worker needs long pauses."""
 MARK_SECONDS: Final = 86_400.0
 """The mark of a trial is stored like a result, which workers of every version delete when it expires."""
 

@@ -1,4 +1,4 @@
-"""What an operator, a search or the builder of an index can ask of a worker. Pure.
+"""The requests that operators, searches and index builders send to a worker. Pure.
 
 A request is the argument of a call to the method ``ADMIN``, which workers of Quorate 0.1 answer with Unsupported.
 """
@@ -58,7 +58,7 @@ class Entries(msgspec.Struct, tag=True):
 
 
 class ParseKey(msgspec.Struct, tag=True):
-    """Return the stored form of a key that a person has typed."""
+    """Return the stored form of a key that the operator typed."""
 
     component: str
     text: bytes
@@ -69,7 +69,7 @@ class Measure(msgspec.Struct, tag=True):
 
 
 class Examine(msgspec.Struct, tag=True):
-    """Return the worker's facts for the verdict. ``for_app`` adds those about the whole app, which one worker has."""
+    """Return the worker's health report. ``for_app`` adds data on the whole app, and is sent to only one worker."""
 
     for_app: bool
 
@@ -112,7 +112,7 @@ class Settle(msgspec.Struct, tag=True):
     action: Literal["retry", "drop"]
     more: tuple[bytes, ...] = ()
     overtaken: tuple[bytes, ...] = ()
-    """The names of those among them that a retry runs out of order."""
+    """The names of the messages that a retry runs out of order."""
 
 
 class Erase(msgspec.Struct, tag=True):
@@ -126,11 +126,11 @@ class Release(msgspec.Struct, tag=True):
 
     address: Address
     receipts: tuple[tuple[bytes, bytes, Address | None], ...]
-    """Each with its pair, its value, and its sender if that has messages of the pair."""
+    """For each receipt: its pair, its value, and its sender if the sender still has messages of the pair."""
 
 
 class ParseQuery(msgspec.Struct, tag=True):
-    """Return ``query`` with conditions that a person has typed, which get the types of the index's rows."""
+    """Return ``query`` with the conditions that the operator typed, parsed as the types of the index's rows."""
 
     query: Query
     parts: list[str]

@@ -102,14 +102,14 @@ class StepCall(Incoming):
             exceptions = self.runtime.extensions.exceptions
             if not exceptions.encode(error):
                 raise
-            # A declared error is an answer that the run handles, so it is not logged as that of a message is.
+            # A declared error is an answer that the run handles, so it is not logged, unlike the error of a message.
             raise Refused(exceptions.capture(error, f"{state.key.shown}: {self.name}()", has_caller=True)) from None
 
     def _encode(self, result: Any) -> bytes:
         return bytes(_encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
-        """See :class:`Invocation`. A call that can never finish has failed, or its run would repeat it forever."""
+        """See :class:`Invocation`. A call that can never finish counts as failed, or its run would retry forever."""
         if error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
             error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
         super().answer(result, error)

@@ -17,7 +17,7 @@ __all__ = ["Tasks"]
 
 @final
 class _WithoutExit(Coroutine[Any, Any, Any]):
-    """Stands between a task of user code and its coroutine. asyncio would let a SystemExit end the event loop.
+    """Wraps the coroutine of a user's task, because asyncio would let a SystemExit end the event loop.
 
     This is a class because an ``async def`` that is cancelled before it starts could not pass the cancellation on.
     """

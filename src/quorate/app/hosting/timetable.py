@@ -1,4 +1,4 @@
-"""Things sorted by the time at which they are due. Pure."""
+"""A set of items sorted by due time. Pure."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Timetable(Generic[T]):
         return self._sorted[-1][0] if self._rows else -math.inf
 
     def add(self, item: T, due: float) -> None:
-        """Add an item. If it is there already, the earlier time counts."""
+        """Add an item. If it is there already, the earlier time wins."""
         if item not in self._rows or due < self._rows[item][0]:
             self.discard(item)
             row = self._rows[item] = (due, next(self._order), item)

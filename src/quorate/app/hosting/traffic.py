@@ -1,7 +1,7 @@
-"""The calls of a worker in figures.
+"""Statistics on the calls of a worker.
 
-How many of them fail is always counted, for the verdict. Rates and latencies cost more, so a worker measures them only
-while somebody is looking at the console.
+Failures are always counted, for the health status. Rates and latencies cost more, so a worker measures them only while
+the console is open.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Outcomes(BaseOutcomes):
         self.failed = 0
         self._error = ""
         self._marks = deque([(time.monotonic(), 0, 0)])
-        """Both numbers at earlier times."""
+        """Earlier values of ``total`` and ``failed``, with their times."""
 
     def add_error(self, error: QuorateError) -> None:
         """Count the error of a call as a failure, unless it is an answer, the caller's fault, or a redirection."""
@@ -54,7 +54,7 @@ class Outcomes(BaseOutcomes):
         self._error = error[:ERROR_MAX]
 
     def mark(self, now: float) -> None:
-        """Move the window of :meth:`recent` on."""
+        """Advance the window of :meth:`recent`."""
         self._marks.append((now, self.total, self.failed))
         while len(self._marks) > 1 and self._marks[1][0] <= now - verdict.WINDOW_SECONDS:
             self._marks.popleft()

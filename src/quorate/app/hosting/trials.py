@@ -1,11 +1,11 @@
-"""Finds the message or reminder that blocks or kills its worker, and spares those that merely ran beside it.
+"""Finds the message or reminder that blocks or kills its worker, without blaming those that ran at the same time.
 
 A dead worker cannot report anything, so the evidence is a mark that is stored before the code runs. Ordinary work
-leaves none. Work that a worker has inherited from another owner goes through these steps, one for each death::
+leaves none. Work that a worker has inherited from another owner goes through these steps, one for each crash::
 
     no mark ──▶ watched: marked, beside other work ──▶ alone: marked, one at a time in its worker ──▶ failed
 
-So only work that was running at two deaths in a row has to run alone, and only the attempts that ran alone count.
+So only work that was running at two crashes in a row has to run alone, and only the attempts that ran alone count.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def next_step(marked_epoch: int, was_alone: bool, epoch: int) -> Step:
 
 
 def worker_lost(subject: str) -> CallFailed:
-    """Return the verdict on an attempt that ran alone and never ended."""
+    """Return the error for an attempt that ran alone and never ended."""
     text = "its worker died or lost its slots while it ran; see the log for a crash or a blocked event loop"
     return CallFailed(f"{subject} has failed: {text}", type="WorkerLost", text=text)
 

@@ -1,7 +1,7 @@
-"""Whether an app is healthy: calls succeed, and stored work moves. Pure.
+"""Decides whether an app is healthy: its calls succeed, and its stored work makes progress. Pure.
 
-``quorate app status``, the console and the metrics all call :func:`judge`. Its inputs are present facts, not remembered
-events, so a restart hides nothing and an old failure raises no alarm.
+``quorate app status``, the console and the metrics all call :func:`judge`. Its inputs describe the current state, not
+past events, so a restart hides nothing and an old failure raises no alarm.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ __all__ = [
 ]  # fmt: skip
 
 WINDOW_SECONDS: Final = 30.0
-"""The share of failing calls covers this long a time."""
+"""The window over which the share of failing calls is computed."""
 FAILING_SHARE: Final = 0.05
 FAILURES_MIN: Final = 3
 """Fewer failures prove nothing, however few calls there are."""
 LATE_SECONDS: Final = 60.0
-"""A message or reminder that has waited for longer does not move."""
+"""A message or reminder that has waited longer than this counts as stalled."""
 
 STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
-"""The worst first."""
+"""Ordered from worst to best."""
 _STATUS_OF: Final = {
     **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
@@ -39,7 +39,7 @@ _STATUS_OF: Final = {
 
 
 class Pile(msgspec.Struct, omit_defaults=True):
-    """Stored work of one kind. If it ``is_partial``, there are at least so many, and the oldest is at least so old."""
+    """Stored work of one kind. If it ``is_partial``, its count and its age are lower bounds."""
 
     count: int = 0
     age: float = 0.0
@@ -79,7 +79,7 @@ class RunningCall(msgspec.Struct):
 
 
 class Report(msgspec.Struct, omit_defaults=True):
-    """What one worker knows. Workers of different versions exchange it, so each field has a default."""
+    """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
     is_connected: bool = True
     """Whether the worker's session is certainly alive. Otherwise it serves no call."""
@@ -91,7 +91,7 @@ class Report(msgspec.Struct, omit_defaults=True):
     unreachable: tuple[str, ...] = ()
     """The workers that this one cannot reach."""
     backlog: dict[str, Backlog] | None = None
-    """That of the whole app, by component, if this worker has counted it."""
+    """The backlog of the whole app, by component, if this worker has counted it."""
     backlog_error: str = ""
     running: tuple[RunningCall, ...] = ()
     events: tuple[Event, ...] = ()
@@ -111,7 +111,7 @@ class Reason(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """One of ``STATUSES``, its reasons with the worst first, and the backlog on which it rests."""
+    """One of ``STATUSES``, its reasons with the worst first, and the backlog on which it is based."""
 
     status: str
     reasons: list[Reason]

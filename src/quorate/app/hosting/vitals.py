@@ -1,4 +1,4 @@
-"""Gathers the facts for the verdict in one worker: it probes the store, and counts the backlog when somebody asks."""
+"""Collects one worker's health data: it probes the store, and counts the backlog on request."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ __all__ = ["RUNNING_MAX", "Snapshot", "Vitals"]
 
 TICK_SECONDS: Final = 1.0
 PROBE_SECONDS: Final = 5.0
-"""The pause between two probes of the store, and how long one may take: as long as a call by default."""
+"""The pause between two probes of the store, and the timeout of a probe, which is the default timeout of a call."""
 DOUBT_SECONDS: Final = 1.0
-"""While a probe takes longer, the last success does not count."""
+"""While a probe has been running for longer than this, the state of the store is unknown."""
 FRESH_SECONDS: Final = 0.5
-"""A report for an operator repeats probes and counts that are older."""
+"""A report for an operator repeats probes and counts that are older than this."""
 COUNT_SECONDS: Final = 15.0
 COUNT_SECONDS_MAX: Final = 120.0
 """The shortest and the longest pause between two counts for the metrics."""
 SLOW_COUNT_SECONDS: Final = 0.1
 """A report does not wait for a count that takes longer, if the last one is recent."""
 SCRAPED_SECONDS: Final = 600.0
-"""For how long after a scrape the backlog is counted for the next one."""
+"""How long the worker keeps counting the backlog after a scrape, in preparation for the next one."""
 STALE_SECONDS: Final = 15.0
 """A snapshot or count that should have been replaced this long ago is not used, as when the event loop is blocked."""
 RUNNING_MAX: Final = 10
@@ -44,7 +44,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Snapshot(NamedTuple):
-    """The verdict by what one worker knows, for the threads that serve metrics."""
+    """The health status as one worker sees it, for the threads that serve metrics."""
 
     taken_at: float
     verdict: Verdict
@@ -65,7 +65,7 @@ class _Check:
 
     @property
     def running_seconds(self) -> float:
-        """For how long the present run has lasted."""
+        """How long the current run has lasted."""
         return 0.0 if self._task is None else time.monotonic() - self._started_at
 
     def refresh(self, age_max: float) -> list[asyncio.Task[None]]:
@@ -88,7 +88,7 @@ class _Check:
 
 @final
 class Vitals:
-    """What one worker knows about the health of its app."""
+    """One worker's view of the health of its app."""
 
     def __init__(
         self, host: Host, store: StateStore, watcher: TableWatcher,
@@ -110,7 +110,7 @@ class Vitals:
         self._snapshot: Snapshot | None = None
 
     async def run(self, name: str) -> None:
-        """Keep the facts of the worker with this name up to date. Never returns."""
+        """Keep the health data of the worker with this name up to date. Never returns."""
         try:
             while True:
                 now = time.monotonic()
@@ -137,7 +137,7 @@ class Vitals:
         return snapshot if snapshot is not None and now - snapshot.taken_at < STALE_SECONDS else None
 
     async def report(self, until: float, *, for_app: bool) -> Report:
-        """Return fresh facts, or the latest ones at ``until``. ``for_app`` adds the backlog and the events."""
+        """Return a fresh report, or the latest data at ``until``. ``for_app`` adds the backlog and the events."""
         tasks = self._probe.refresh(FRESH_SECONDS)
         pause = min(max(30 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
         if for_app:
@@ -188,7 +188,7 @@ class Vitals:
             self._backlog = None
 
     async def _read_twice(self) -> str:
-        """Read a row that never exists, and return the error. One failure may be only that of an old connection."""
+        """Read a row that never exists, and return the error. It retries once, because a connection may be stale."""
         error = ""
         for component in [*self.host.active][:1] * 2:
             try:
@@ -212,7 +212,8 @@ class Vitals:
         except Exception as error:
             self._backlog, self._backlog_error = None, _describe(error)
         else:
-            # The index of a new workflow is ready in a moment, and the wait for it is no cost of counting.
+            # The index of a new workflow is ready in a moment, and waiting for it does not count as the cost of
+            # counting.
             is_whole = not any(isinstance(pile, str) for pile in stuck.values())
             self._count_seconds = time.monotonic() - start if is_whole else self._count_seconds
 

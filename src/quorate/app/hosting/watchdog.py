@@ -28,7 +28,7 @@ _log = logging.getLogger("quorate.app")
 class Watchdog:
     """A timer in the running event loop, and a thread that watches it.
 
-    ``functions`` are those of the user, each with its name for the log.
+    ``functions`` are the user's functions, each with its name for the log.
     """
 
     def __init__(self, functions: Iterable[tuple[str, Callable[..., Any]]]) -> None:

@@ -23,7 +23,7 @@ async def read_backward(
     """
     rows: list[KeyValue] = []
     low = probe = start
-    streak = 0  # of probes with too many rows if positive, and with too few if negative
+    streak = 0  # consecutive probes with too many rows (positive) or too few (negative)
     while len(rows) < limit and start < end:
         needed = limit - len(rows)
         page = await read(probe, end, needed + SLACK_ROWS)

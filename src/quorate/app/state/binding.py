@@ -1,11 +1,11 @@
-"""Ties an app to one store, so that no worker takes an empty store for the app's state.
+"""Ties an app to one store, so that no worker mistakes an empty store for the app's state.
 
 The row ``store`` of the app records the store. An app that has run without this row uses the cluster.
 
 A database and a cluster know each other by random ids, because both can have many URLs. The first worker registers the
 app in the database, records that in the cluster, and then enters the cluster in the database. Each step keeps what a
 faster worker has written, and any worker completes the steps of one that died. A copy of the database has the same
-ids; whereabouts.py tells it from the original.
+ids; whereabouts.py distinguishes it from the original.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ class Binding(NamedTuple):
     app: str
     record: Record
     whereabouts: Whereabouts | None = None
-    """Only for a database."""
+    """Set only if the store is a database."""
 
     def on_went_back(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` whenever the database has lost commits of this worker.
 
-        The store refuses all present epochs from then on, so the worker has to drop its slots and claim them again.
+        The store refuses all current epochs from then on, so the worker has to drop its slots and claim them again.
         """
         if self.whereabouts is not None:
             self.whereabouts.went_back = callback

@@ -17,7 +17,7 @@ Entries: TypeAlias = dict[tuple[Kind, bytes], Entry]
 
 SWEEP_HEAD: Final = b"head"
 SWEEP_ERASED: Final = b"erased"
-"""The names of the entries that sweep a head, and an erased key. That of a cleared map is named after its prefix."""
+"""The names of the entries that sweep a head, and an erased key. A cleared map's sweep is named after its prefix."""
 BUNDLE: Final = b"reminders"
 
 
@@ -67,7 +67,7 @@ class Changes(BaseChanges):
         fields["unsent"] = head.unsent + len(self.messages) - self.delivered
 
     def _add_sweep(self, head: Head) -> Head:
-        """Return a head without a value. No later call may come to drop its results, so a sweep has to."""
+        """Add a sweep for the results in a head without a value, because no later call may come to drop them."""
         if not head.expires:
             return head
         self.add(Entry("sweep", SWEEP_HEAD, b"", head.expires))

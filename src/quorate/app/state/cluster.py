@@ -54,7 +54,7 @@ FIRST_PAGE_ROWS: Final = 16
 SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
-"""The most transactions in flight. Further commits wait, and share the next one."""
+"""The maximum number of transactions in flight. Further commits wait, and share the next one."""
 BUSY_COMMITS: Final = 16
 FULL_COMMITS: Final = 32
 LINGER_SECONDS: Final = 0.002

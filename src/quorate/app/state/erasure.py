@@ -1,4 +1,4 @@
-"""Deletes what an erase has hidden.
+"""Deletes the rows that an erase has hidden.
 
 An erase is one small commit. It removes the value and the contents of the head's results, and raises the key's
 incarnation, which hides all other rows:
@@ -30,7 +30,7 @@ from quorate.client.keys import prefix_end
 __all__ = ["TRIAL", "sweep_erased"]
 
 TRIAL: Final = b"trial/"
-"""Begins the name of a reminder's mark, which is stored like a result."""
+"""The prefix of the name of a reminder's trial mark, which is stored like a result."""
 
 
 async def sweep_erased(state: KeyState) -> bool:

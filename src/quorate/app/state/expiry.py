@@ -1,8 +1,8 @@
 """When a key of a component with ``expire=`` was last written. Pure; ``hosting/janitor.py`` erases the key.
 
-The head has a time that is not before the last write. It lies a little ahead, so that most writes of map items leave
-the head alone. A worker whose code lacks the option removes the time when it writes, and the count begins again when a
-worker with the option finds the key.
+The head stores an upper bound on the time of the last write. It lies a little in the future, so that most writes of map
+items leave the head alone. A worker whose code lacks the option removes the time when it writes, and the expiry period
+restarts when a worker with the option finds the key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What stored state has to know about its app. ``placement/formats.py`` implements it."""
+"""The interface through which stored state learns its app's formats. ``placement/formats.py`` implements it."""
 
 from __future__ import annotations
 

@@ -64,13 +64,13 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     value: tuple[msgspec.Raw, ...]
     results: tuple[Result, ...] = ()
     has_sweep: bool = False
-    """Whether an entry is due when the results have expired."""
+    """Whether a sweep is scheduled for the time at which the results expire."""
     has_bundle: bool = False
     """Whether an entry holds changes of reminders that did not fit into one commit."""
     spilled_until: float = 0.0
-    """Until when results that did not fit here may be in entries."""
+    """The time until which results that did not fit into the head may exist as entries."""
     generations: dict[str, int] | None = None
-    """How often each map has been cleared."""
+    """The generation of each map, which grows when the map is cleared."""
     sent: int = 0
     """The sequence number of the last message."""
     unsent: int = 0
@@ -82,7 +82,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     series: int = 0
     """A random number for the sequence numbers since ``sent`` was last 0; see ``message_name``."""
     written_by: float = 0.0
-    """A time that is not before the last write, if the component has ``expire=``. 0 means that it is not known."""
+    """An upper bound on the time of the last write, if the component has ``expire=``. 0 means unknown."""
     indexed: tuple[bytes, ...] = ()
     """The names of the key's index rows."""
 

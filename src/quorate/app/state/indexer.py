@@ -38,7 +38,7 @@ class Indexer:
             for name, index in definition.indexes.items()
         ]
         self._checked: Value = ()
-        """The value of the last :meth:`check`, which usually is that of the next :meth:`update`."""
+        """The value of the last :meth:`check`, which is usually also the value of the next :meth:`update`."""
         self._checked_rows: dict[str, bytes] = {}
 
     def check(self, schema: int, value: Value, shown: str) -> None:
@@ -52,7 +52,7 @@ class Indexer:
         self._checked, self._checked_rows = value, rows
 
     def update(self, head: Head, changes: Changes, shown: str) -> None:
-        """Add to changes of a value those of its index rows. Raises InvalidArgument."""
+        """Add the changes of index rows that follow from a new value. Raises InvalidArgument."""
         value = changes.fields["value"]
         if value and value is not self._checked:
             self.check(changes.fields.get("schema", head.schema), value, shown)
@@ -61,7 +61,7 @@ class Indexer:
             self._replace(head, changes, rows)
 
     def repair(self, head: Head) -> tuple[Changes, dict[str, str]]:
-        """Return the changes that give a stored value its rows, and the error of each index that cannot take it."""
+        """Return the changes that give a stored value its rows, and the error of each index that fails on it."""
         changes = Changes()
         rows, errors = self._evaluate(head.schema, head.value) if head.value else ({}, {})
         self._replace(head, changes, rows)
@@ -87,14 +87,14 @@ class Indexer:
         decoded_as = decoded = None
         for name, prefix, type, function in self._indexes:
             try:
-                if type is not decoded_as:  # the stored bytes count, so that a write and a build agree
+                if type is not decoded_as:  # decode the stored bytes, so that a write and a build agree
                     decoded, decoded_as = self._definition.decode_state(schema, value[0], type), type
                 term = function(decoded)
                 if term is not None:
                     rows[name] = prefix + encode_term(term)
             except KeyboardInterrupt:  # noqa: PERF203
                 raise
-            except BaseException as error:  # nothing that user code raises may end the worker
+            except BaseException as error:  # nothing that user code raises may crash the worker
                 errors[name] = error
         return rows, errors
 

@@ -55,7 +55,7 @@ _log = logging.getLogger("quorate.app")
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """What all keys of a worker share."""
+    """The store and its settings, which all keys of a worker share."""
 
     store: StateStore
     clock: Clock
@@ -64,13 +64,13 @@ class Storage:
     """The seconds of ``expire=``, by component."""
     indexers: dict[str, Indexer] = field(default_factory=dict)
     outages: weakref.WeakSet[QuorateError] = field(default_factory=weakref.WeakSet)
-    """The errors that :meth:`read` has raised because the store was away. User code may pass them on."""
+    """The errors that :meth:`read` has raised because the store was unavailable. User code may pass them on."""
     window: Window = field(default_factory=Window)
     resting: dict[str, Callable[[], None]] = field(default_factory=dict)
-    """What wakes the janitor, for each component whose slots are all tidy."""
+    """The callback that wakes the janitor, for each component whose slots are all tidy."""
 
     def note_untidy(self, component: str) -> None:
-        """Say that a slot is new here, or has been changed since the janitor's last round."""
+        """Wake the janitor, because a slot is new here or has changed since the last round."""
         if (wake := self.resting.pop(component, None)) is not None:
             wake()
 
@@ -117,13 +117,13 @@ class SlotState:
         storage.note_untidy(slot_id[0])
 
     async def take(self) -> None:
-        """Shut out the former owner. This must precede every read, or the read could miss that owner's last commit."""
+        """Fence the former owner. This must precede every read, or the read could miss that owner's last commit."""
         if not self._is_taken:
             await self.storage.store.take(self.slot_id, self.epoch)
             self._is_taken = True
 
     def open(self, key: bytes, shown: str) -> KeyState:
-        """Return the state of a key. Its user has to close it."""
+        """Return the state of a key. The caller must close it."""
         state = self.keys.get(key)
         if state is None:
             state = self.keys[key] = KeyState(self, key, shown)
@@ -162,7 +162,7 @@ class KeyState(BaseKeyState):
         self._cache: Entries | None = None
 
     def close(self) -> None:
-        """End one use of the state."""
+        """Release one reference to the state."""
         self.users -= 1
         self._forget_if_unused()
 
@@ -290,7 +290,7 @@ class KeyState(BaseKeyState):
         while True:
             await self.load()
             head = self.latest
-            if head.is_erasing and self.committed.incarnation != head.incarnation:  # reminders may be on their way
+            if head.is_erasing and self.committed.incarnation != head.incarnation:  # reminders may be in flight
                 await self.queue[-1].wait()
                 continue
             erased = await self._erased_entries() if head.is_erasing else []
@@ -357,7 +357,7 @@ class KeyState(BaseKeyState):
         self.failures += 1
         self.is_loaded, self._cache = False, None
         self._in_doubt = isinstance(error, Indeterminate)
-        # These entries have to be looked at: they may be stored, or a chore has seen their pending deletion.
+        # These entries must be checked again: they may be stored, or a chore has seen their pending deletion.
         soon = self.slot.storage.clock.now() + RECHECK_SECONDS
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
         self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)

@@ -38,7 +38,7 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_overtaken: bool = False
     """Whether an operator has retried it although later messages had been handled."""
     signature: bytes = b""
-    """Of the method in the version that sent it, which need not be the one that delivers it."""
+    """The method's signature in the version that sent the message. Another version may deliver it."""
 
     def encode(self) -> bytes:
         """Return the stored form. The last two fields are left out if they are not set."""

@@ -1,12 +1,12 @@
 """Releases the receipts by which receivers recognize the duplicates of messages.
 
-Two rules together keep each message from taking effect twice, whatever is paused and for however long:
+Two rules together keep each message from taking effect twice, even if any process is paused for any length of time:
 
 1. A receiver deletes a receipt only after it has read in the store that the sender has no message of that pair.
-2. A copy that finds no receipt runs only if the receiver then finds that very message in the sender's outbox.
+2. A copy that finds no receipt runs only if the receiver then finds the same message in the sender's outbox.
 
 A message leaves its outbox for good, so one that is still there has never had its receipt deleted. Time only decides
-when the receiver looks. The sender takes no part, and may have been erased long ago.
+when the receiver checks. The sender takes no part, and may have been erased long ago.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from quorate.errors import Unsupported
 __all__ = ["SWEEP_RECEIPT", "add_receipt", "is_in_outbox", "release", "release_unnamed", "sweep_of"]
 
 SWEEP_RECEIPT: Final = b"|"
-"""Begins the name of a receipt's sweep, and that of no map."""
+"""The prefix of the name of a receipt's sweep. No map's sweep begins with it."""
 RELEASE_SECONDS = 300.0
-"""A receiver looks at the outbox at a multiple of this time, and at least this long after the first message. Torture
-runs shorten it."""
+"""A receiver checks the outbox at a multiple of this time, and at least this long after the first message. Torture runs
+shorten it."""
 WAITING_SECONDS: Final = 6 * 3600.0
-"""The pause while only an operator can make a difference."""
+"""The pause between checks while the release depends on an operator."""
 
 
 def add_receipt(state: KeyState, changes: Changes, pair: bytes, receipt: Receipt) -> None:
@@ -59,9 +59,9 @@ async def is_in_outbox(state: KeyState, sender: Address, name: bytes, id: str) -
 
 
 async def release(state: KeyState, pair: bytes) -> float | None:
-    """Delete a receipt and its sweep if its sender is done with the pair. Returns when to look again, if at all."""
+    """Delete a receipt and its sweep if its sender is done with the pair. Returns when to check again, if at all."""
     storage = state.slot.storage
-    if not storage.formats.releases_receipts:  # the app has adopted the state of one that did
+    if not storage.formats.releases_receipts:  # the state was adopted from an app that released them
         try:
             await storage.formats.release_receipts()
         except Unsupported:

@@ -1,4 +1,4 @@
-"""Writes that must succeed in a full cluster, because an app could not free any room without them."""
+"""Writes that must succeed in a full cluster, because an app could not free any space without them."""
 
 from __future__ import annotations
 

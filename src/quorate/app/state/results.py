@@ -73,7 +73,7 @@ def _large(head: Head) -> list[Result]:
 
 
 def _stand_in(result: Result) -> Result:
-    """Return what stays in the head of a moved result: it matches no call, but still refuses late copies."""
+    """Return the placeholder of a moved result in the head: it matches no call, but still refuses late copies."""
     root = result.caller.partition("/")[0]
     return Result(f"{root}/", result.number, result.expires, msgspec.Raw(b"\xc0"), result.lowest)
 

@@ -1,4 +1,4 @@
-"""What the lower layers know about the runs of workflows: one reminder, and how long the result of a call is needed.
+"""Support for workflow runs in the state layer: one reminder, and the retention of the results of their calls.
 
 The id of a call from a run names that run, and nested calls derive their ids from it. So the sweep of any such result
 can ask the store whether the run might repeat the call, and no message has to release it.
@@ -21,7 +21,7 @@ RUNNING: Final = b"quorate.running"
 """The reminder of a run that is running or stuck. It is for the next owner of the slot, so it is never overdue."""
 STEP_RESULT: Final = b"step:"
 HOLD_SECONDS: Final = 3600.0
-"""A result is kept at least this long, for copies of its call that are still on their way."""
+"""A result is kept at least this long, for copies of its call that are still in flight."""
 HOLD_AGAIN_SECONDS: Final = 6 * 3600.0
 
 

@@ -1,4 +1,4 @@
-"""``StateStore``: what a worker needs of the place where state lives.
+"""``StateStore``: the interface between a worker and the storage of its state.
 
 A store keeps two things for each key. The *head* is one opaque value with a version. *Entries* are further rows of the
 key, such as its reminders and the items of its maps. A store interprets neither: it commits them together, and refuses
@@ -22,7 +22,7 @@ __all__ = [
 PAGE_ENTRIES: Final = 256
 
 Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed", "index"]
-"""What an entry is; docs/internals/state.md has the formats."""
+"""The kind of an entry; docs/internals/state.md has the formats."""
 
 Listed: TypeAlias = Literal["reminder", "message", "failed"]
 """The kinds that operators list across keys."""
@@ -93,7 +93,7 @@ class StateStore(Protocol):
     """
 
     entries_max: int
-    """The most entries in one commit."""
+    """The maximum number of entries in one commit."""
     value_max: int
     """The size in bytes up to which a head or an entry certainly fits."""
 
@@ -175,7 +175,7 @@ class Match(msgspec.Struct, frozen=True, gc=False):
 
 @runtime_checkable
 class IndexStore(Protocol):
-    """What indexes need of a :class:`StateStore`. It is optional.
+    """The optional methods that a :class:`StateStore` needs to support indexes.
 
     Commits write the rows of indexes as entries of the kind "index" with empty values. These are never read by key, and
     no name is a prefix of another. An index also has a *seal*: a few bytes that are set while it is complete. The seal
@@ -205,7 +205,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class BulkStore(Protocol):
-    """What export, import and migrate need of a store. They use it only while the app is stopped."""
+    """The methods of a store that export, import and migrate need. They are used only while the app is stopped."""
 
     def dump(self) -> AsyncIterator[list[Row]]:
         """Yield all rows in pages of bounded size, in any order. The caller may change rows that it has received."""

@@ -1,4 +1,4 @@
-"""Frees the room of what has expired: results, receipts, heads that hold nothing else, cleared maps and erased keys.
+"""Deletes expired data: results, receipts, heads that hold nothing else, cleared maps and erased keys.
 
 Many sweeps of a key run at a time, and their commits are merged as those of pipelined calls are. So a key cannot leave
 rows behind faster than they are deleted.
@@ -22,7 +22,7 @@ from quorate.client.keys import prefix_end
 __all__ = ["sweep"]
 
 PAGES_MAX: Final = 8
-"""The most commits that the sweep of one map has in the queue of its key."""
+"""The maximum number of commits that the sweep of one map has in the queue of its key."""
 
 
 async def sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:

@@ -1,4 +1,4 @@
-"""Removes from a head what nothing depends on any more, and the head itself if that is all of it."""
+"""Removes the fields of a head that are no longer needed, and deletes the head if nothing remains."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.client.keys import prefix_end
 __all__ = ["ANY_MAP", "may_be_untidy", "tidy"]
 
 ANY_MAP: Final = ""
-"""Stands in a head for the maps that were never cleared, because a key with items needs a head to be listed."""
+"""A placeholder in a head for the maps that were never cleared, because a key with items needs a head to be listed."""
 
 
 def may_be_untidy(head: Head, now: float) -> bool:
@@ -37,7 +37,7 @@ async def tidy(state: KeyState) -> bool:
     }
     if not (head.value or fields["generations"]):
         fields["written_by"] = 0.0
-        # A new series leaves new receipts, so a key keeps its numbers where those would stay.
+        # A new series leaves new receipts, so a key keeps its numbers unless the old receipts can be released.
         may_forget = head.incarnation or state.slot.storage.formats.releases_receipts
         if head.sent and not head.unsent and may_forget and not await _has(state, "failed"):
             fields.update(sent=0, series=0)
@@ -65,7 +65,7 @@ async def _maps_in_use(state: KeyState, head: Head) -> dict[str, int] | None:
 
 
 async def _hides_rows(state: KeyState) -> bool:
-    """Return whether a row or a sweep is left that only the incarnation tells from those of a new key."""
+    """Return whether a row or a sweep remains that only the incarnation distinguishes from those of a new key."""
     for start, end in ((b"", SWEEP_RECEIPT), (prefix_end(SWEEP_RECEIPT), b"\xff")):
         if any(entry.name != SWEEP_HEAD for entry in await state.scan("sweep", start, end, 2)):
             return True

@@ -40,9 +40,9 @@ __all__ = ["StateView"]
 T = TypeVar("T")
 
 OUTBOX_MAX: Final = 10_000
-"""The most messages that wait in the outbox of one key."""
+"""The maximum number of messages that wait in the outbox of one key."""
 HANDLER_OUTBOX_MAX: Final = 100_000
-"""The same for the handler of a message. An outbox may be full of messages whose handlers need room in it."""
+"""The limit for a message's handler. An outbox may be full of messages whose handlers need room in it."""
 
 
 @final
@@ -100,7 +100,7 @@ class StateView(BaseStateView, State):
             await waiting
 
     def _warn_of_misfit(self, value: Any, misfit: str) -> None:
-        """It may be deliberate: the program can read the value as another type from now on."""
+        """Warn instead of raising, because the program may mean to read the value as another type from now on."""
         self.definition.warn_once(
             f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
             f"{name_of(self._expected)} and cannot be read that way again: {misfit}. Convert the value, unless "
@@ -249,12 +249,12 @@ class StateView(BaseStateView, State):
         if changes is not self._changes:
             try:
                 await self._submit(changes).wait()
-            except asyncio.CancelledError:  # the commit goes on, and the code after the write does not run
+            except asyncio.CancelledError:  # the commit continues, but the code after the write does not run
                 self.mark_stale()
                 raise
 
     def mark_stale(self) -> None:
-        """Have the instance replaced. An instance without stored state stays, because it has the only copy."""
+        """Request a new instance. An instance without stored state stays, because it has the only copy."""
         if self.refusal is None and self.definition.state == "store":
             self.refusal = Rejected(
                 f"an earlier write of {self.key.shown} was dropped or has an unknown outcome, so this instance may not "

@@ -46,7 +46,7 @@ class Server(msgspec.Struct, frozen=True):
 
 
 class Fence(NamedTuple):
-    """The claims when the server changed. The new one may have lost the takes that ended all other epochs."""
+    """The claims at the time of a server change. The new server may have lost the writes that fenced other epochs."""
 
     revision: int
     epochs: Mapping[str, int]
@@ -58,7 +58,7 @@ class Fence(NamedTuple):
 
 class _Row(msgspec.Struct, frozen=True):
     cluster: str
-    """The id under which the database knows the cluster. Imports and adoptions change it, and so void the row."""
+    """The id under which the database knows the cluster. Imports and adoptions change it, which invalidates the row."""
     server: Server
     aliases: tuple[str, ...] = ()
     """Further addresses that have led to this server."""
@@ -82,7 +82,7 @@ class _Continuity(Protocol):
 
 @final
 class Whereabouts:
-    """Judges each server that the store of one worker meets."""
+    """Accepts or refuses each database server to which the store of one worker connects."""
 
     def __init__(self, client: Client, app: str, cluster: str, catalog: _Catalog, continuity: _Continuity) -> None:
         self.went_back: Callable[[], object] = lambda: None
@@ -196,7 +196,7 @@ def _is_same(one: Server, other: Server) -> bool:
 
 
 async def current_revision(client: Client) -> int:
-    """Return a revision that no existing epoch exceeds. Only a write tells the revision of every service."""
+    """Return a revision that no existing epoch exceeds. Only a write returns the current revision on every service."""
     return (
         await commit_with_reserve(client.transaction().then(op.put("store-opened", secrets.token_bytes(8))))
     ).revision

@@ -1,4 +1,5 @@
-"""What the connections of one side of a process share: the read buffer, memory for long messages, and the log.
+"""The resources that the connections of one side of a process share: the read buffer, memory for long messages, and the
+log.
 
 Long messages arrive in parts, and their memory is freed only when they are complete. If all connections stopped
 reading at the limit, none would ever finish. So one connection at a time has the *turn*: it reads on until it has no
@@ -25,13 +26,13 @@ INCOMPLETE_BYTES_MAX: Final = 64 << 20
 UNSENT_BYTES_MAX: Final = 256 << 20
 """If more bytes wait to be sent on all connections, those above their allowance count as congested."""
 ALLOWANCE_BYTES: Final = 131_072
-"""What a connection may hold in each direction whatever the others do, so that short messages never wait for them."""
+"""The bytes that a connection may always hold in each direction, so that short messages never wait for others."""
 TICK_SECONDS: Final = 0.25
 STALL_TICKS: Final = 8
 """While others wait, the connection that has the turn is closed if it takes this many ticks for ``READ_BYTES``. Ticks
-do not pass while this process stands still."""
+do not pass while this process is paused."""
 ABANDONED_TICKS: Final = 40
-"""The same for other connections with incomplete messages, which only take up room."""
+"""The limit for other connections with incomplete messages, which only occupy memory."""
 REFUSALS_LOGGED_MAX: Final = 10
 REFUSALS_SECONDS: Final = 60.0
 """The log gets at most ``REFUSALS_LOGGED_MAX`` refused connections in this time."""
@@ -40,7 +41,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class Reader(Protocol):
-    """A connection, as far as its budget controls it."""
+    """The methods through which a budget controls a connection."""
 
     def set_waiting(self, is_waiting: bool) -> None:
         """Pause or resume reading."""
@@ -84,7 +85,7 @@ class Budget:
         self._refusals_since = -math.inf
 
     def allows_unsent(self, size: int) -> bool:
-        """Return whether a connection on which so many bytes wait to be sent may take on more work."""
+        """Return whether a connection with ``size`` unsent bytes may take on more work."""
         return size <= ALLOWANCE_BYTES or self.unsent_bytes <= UNSENT_BYTES_MAX
 
     def hold(self, reader: Reader, size: int, received: int) -> None:

@@ -31,12 +31,12 @@ SEND_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
 BATCH_MESSAGES_MAX: Final = 16
 """Highest number of long messages whose parts are sent in turns."""
 BATCH_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
-"""After long messages of this size have begun, all of them are finished before the next one begins. So the peer has
-no incomplete message now and then, and can turn to other connections. Quorate 0.2 sends without such pauses."""
+"""After long messages of this size have begun, all of them are finished before the next one begins. So the peer
+regularly has no incomplete message, and can serve other connections. Quorate 0.2 sends without such pauses."""
 PARTED_MAX: Final = 64
 """Highest number of incomplete long messages from one peer. Quorate 0.1 uses all of them."""
 PARTED_BYTES_MAX: Final = (BATCH_MESSAGES_MAX + 1) * MESSAGE_BYTES_MAX
-"""Their size together: what Quorate 0.2 sends in turns, and a cast."""
+"""The limit on their total size: one batch of Quorate 0.2, plus a cast."""
 
 _FRAME_HEADER: Final = struct.Struct("<I")
 _PART_HEADER: Final = struct.Struct("<II")
@@ -75,7 +75,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         """Whether the budget has no room for further parts."""
         self._parts: dict[int, bytearray] = {}
         self._long: deque[tuple[int, memoryview, int]] = deque()
-        """Long messages that have not begun, each between its number and its id."""
+        """Long messages that have not begun, each as (number, body, id)."""
         self._followers: dict[int, deque[tuple[int, memoryview, int]]] = {}
         """For the id of each long message, the later messages with that id, such as the rest of a stream."""
         self._batch: deque[tuple[int, memoryview, int]] = deque()
@@ -231,7 +231,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         return rest
 
     async def drain(self, seconds: float) -> None:
-        """Wait until the system has taken what was written, but no longer than some seconds."""
+        """Wait until the kernel has accepted all written data, for at most ``seconds``."""
         self._flush()
         deadline = self._loop.time() + seconds
         while self.open and self._transport is not None and self._transport.get_write_buffer_size():
@@ -246,7 +246,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """See :class:`asyncio.BufferedProtocol`."""
         self._paused = False
-        if not self._is_reading:  # its parts wait until it has read its answers, and it does read them
+        if not self._is_reading:  # the peer is reading its answers, so it has not stalled
             self._budget.note_progress(self)
         self._flush()
 

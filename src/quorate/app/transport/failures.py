@@ -1,4 +1,4 @@
-"""Errors as messages. The class of an error says whether the call happened, so it must survive the way."""
+"""Errors as messages. The class of an error says whether the call happened, so it must be preserved."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _CLASSES: Final[dict[str, type[QuorateError]]] = {
 """The classes that callers of every version know."""
 _NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} | {
     errors.AccessDenied: "Rejected",
-    errors.NotHappened: "Unreachable",  # the store is away, and the caller tries again
+    errors.NotHappened: "Unreachable",  # the store is unavailable, and the caller tries again
     QuorateError: "Indeterminate",
 }
 _OUTAGE_NAMES: Final = (
@@ -31,7 +31,7 @@ _OUTAGE_NAMES: Final = (
     "Unreachable",
 )  # fmt: skip
 _OPERATOR_NAMES: Final = ("AccessDenied", "LimitExceeded", "Unsupported")
-"""An older worker does not say where an error began, so its name is all there is."""
+"""An older worker does not say where an error began, so only its name can be used."""
 
 
 class MovedTo(Moved):

@@ -31,11 +31,11 @@ GREETING_SECONDS: Final = 5.0
 GRACE_SECONDS: Final = 1.0
 """A younger stranger is not replaced; new sockets wait in the kernel meanwhile. So a burst of real callers gets in."""
 CROWD_GRACE_SECONDS: Final = 0.05
-"""The same if a stranger had to be replaced within the last ``GRACE_SECONDS``. Real callers wait behind the crowd, so
-it has to move quickly."""
+"""The grace period if a stranger had to be replaced within the last ``GRACE_SECONDS``. Real callers wait behind the
+crowd, so it has to move quickly."""
 BACKLOG: Final = 4096
 ACCEPTS_PER_PASS: Final = 16
-"""So that a flood leaves time for calls, and for the greetings of the sockets before it."""
+"""Limited so that a flood leaves time for calls, and for the greetings of the sockets before it."""
 KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
 """The idle connection of a machine that has vanished gives up its place after two minutes."""
 
@@ -73,7 +73,7 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._admitted: set[Visitor] = set()
         self._strangers: dict[str, list[Visitor]] = {}
-        """By host, the oldest first."""
+        """The strangers by host, oldest first."""
         self._stranger_count = 0
         self._replaced_at = -math.inf
         self._pause_timer: asyncio.TimerHandle | None = None

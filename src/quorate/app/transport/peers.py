@@ -44,7 +44,7 @@ GONE_SECONDS: Final = 0.5
 TICK_SECONDS: Final = 0.25
 PING_TICKS: Final = 2
 SILENT_TICKS: Final = 6
-"""After this many ticks of silence a worker gets no new calls. Ticks do not pass while this process stands still."""
+"""After this many ticks of silence a worker gets no new calls. Ticks do not pass while this process is paused."""
 
 Answer: TypeAlias = "Message | QuorateError | None"
 """A message; an error if the connection has ended; None if there was no answer in time."""
@@ -173,7 +173,7 @@ class Peers:
         self._peers: dict[str, Peer] = {}
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._connections: dict[Connection, asyncio.Future[None]] = {}
-        """All that have a socket, each with a future for its end."""
+        """All connections that have a socket, each with a future for its end."""
         self._gone: set[str] = set()
         self._checking: list[asyncio.Task[None]] = []
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
@@ -214,7 +214,7 @@ class Peers:
             task = asyncio.get_running_loop().create_task(self._open(name, address))
             self._opening[address] = task
             task.add_done_callback(lambda done: self._opened(address, done))
-        await asyncio.wait([task], timeout=timeout)  # goes on for other callers if this one is cancelled
+        await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
         if not task.done():
             raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
         if task.cancelled():

@@ -32,7 +32,7 @@ class Receiver(Protocol):
         """Answer every call that has started, and start no other."""
 
     def close(self) -> None:
-        """The peer is gone."""
+        """Handle the peer's disconnect."""
 
 
 @final
@@ -145,8 +145,8 @@ class Server:
     def _keep_latest(self, caller: bytes, number: int, connection: Connection) -> None:
         """End the connection that a caller has given up, although this side may not have noticed that.
 
-        A call could still be on its way there. If its repetition stores nothing, because it raises or changes nothing,
-        no kept result would stop the delayed attempt from taking effect after the caller has been told otherwise.
+        A call could still be in flight on it. If its retry stores nothing, because it raises or changes nothing, no
+        kept result would stop the delayed attempt from taking effect after the caller has been told otherwise.
         """
         former_number, former = self._latest.get(caller, (0, None))
         if number > former_number:

@@ -1,4 +1,4 @@
-"""``wait_for()`` as in Python 3.12. That of earlier versions loses a cancellation that comes together with the result,
+"""``wait_for()`` as in Python 3.12. In earlier versions it loses a cancellation that arrives together with the result,
 so that a loop around it never ends."""
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
 
     id: int
     method: str
-    """With the name of the component: ``Cart.add``."""
+    """Qualified by the name of the component: ``Cart.add``."""
     key: bytes
     slot: Slot
     epoch: int
@@ -108,11 +108,11 @@ class Call(msgspec.Struct, array_like=True, gc=False, tag=2):
     idempotency_key: IdempotencyKey | None = None
     extra: Extra | None = None
     sent_at: float = 0.0
-    """By the caller's monotonic clock. The worker learns from it how long the call has waited in buffers."""
+    """The send time on the caller's monotonic clock. It shows the worker how long the call has waited in buffers."""
     lowest_of_key: int = 0
     """See :class:`CallId`."""
     signature: bytes = b""
-    """Of the caller's version of the method; see ``model/signatures.py``."""
+    """The signature of the caller's version of the method; see ``model/signatures.py``."""
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False, tag=3, frozen=True):

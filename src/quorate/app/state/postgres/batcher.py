@@ -1,4 +1,4 @@
-"""Groups requests: those that arrive while a statement is in flight share the next one. No request waits for more."""
+"""Groups requests: those that arrive while a statement is in flight share the next one. No timer delays a request."""
 
 from __future__ import annotations
 

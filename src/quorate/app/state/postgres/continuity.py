@@ -1,11 +1,11 @@
-"""Runs the statements of a store so that nothing which a failover can take back passes as stored.
+"""Runs the statements of a store, and never reports a write as stored if a failover could still undo it.
 
 A server cannot lose a commit while it runs. So each statement of a worker names the run of the server that the worker
 knows, and any other refuses it. This also works behind PgBouncer, where connections outlive a server. Each write stores
 its number in ``quorate_writers``; if a new server has a lower number than was acknowledged, the database went back.
 
-A commit that a synchronous standby has not confirmed can be visible on the primary. After such a commit, reads count
-only once a later write is confirmed, because a standby receives writes in order.
+A commit that a synchronous standby has not confirmed can be visible on the primary. After such a commit, reads are
+trusted only once a later write is confirmed, because a standby receives writes in order.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _CAN_CONFIRM: Final = """
 SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('transaction_read_only') = 'off'
     AND has_table_privilege('{schema}.quorate_apps', 'UPDATE')
 """
-# The weakest lock is a write that needs the standby, and that blocks no one.
+# The weakest lock is a write that needs the standby, and that blocks no other transaction.
 _CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
 
 
@@ -70,7 +70,7 @@ class Continuity:
         self._owner = (app, cluster)
         self._follow: Follow | None = None
         self._run = ""
-        """The run of ``server``, or empty while that is in question."""
+        """The run of ``server``, or empty while it has to be checked again."""
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._id = secrets.token_hex(8)
         self._numbers = itertools.count(1)
@@ -89,7 +89,7 @@ class Continuity:
     # The server
 
     async def attach(self, follow: Follow) -> None:
-        """Start to serve a worker. Report the present server to ``follow``, and later each new one."""
+        """Start to serve a worker. Report the current server to ``follow``, and later each new one."""
         self._follow = follow
         self._settled_doubts = self._doubts  # an owner takes its slot first, which is a write
         await self.refresh()
@@ -187,7 +187,7 @@ class Continuity:
                 self._acknowledged[writer] = (number, time.monotonic())
                 self._settled_doubts = max(self._settled_doubts, doubts)
                 return result
-            if is_commit:  # too late to be looked for on the next server
+            if is_commit:  # the next server was checked without this write
                 raise Indeterminate(
                     f"the store {self._database.url.shown} may or may not have stored the commit: it has a new server"
                 )

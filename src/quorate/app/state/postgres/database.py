@@ -93,7 +93,7 @@ class Database:
                 is_sent = True
                 rows = await _fetch_despite_conflicts(statement, arguments, deadline)
             except (asyncio.TimeoutError, asyncio.CancelledError):
-                # A backend that waits for a standby or a lock does not notice a closed socket, and would stay.
+                # A backend that waits for a standby or a lock does not notice a closed socket, and would linger.
                 await connection.is_answering()
                 raise
         except Exception as error:

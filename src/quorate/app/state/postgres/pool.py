@@ -25,11 +25,12 @@ IDLE_SECONDS: Final = 0.25
 ANSWER_SECONDS: Final = 1.0
 """The time for that test, and for the cancellation of a statement."""
 NEXT_HOST_SECONDS: Final = 1.0
-"""How long a host may be silent before the next one is tried beside it."""
+"""How long a host may be silent before the next one is tried in parallel."""
 FULL_SECONDS: Final = 5.0
 """How long the pool makes do with fewer connections after the server has refused one."""
 FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
-"""Between attempts at the only connection. The server may still count some that were just closed or refused."""
+"""The pauses between attempts to open the only connection. The server may still count some that were just closed or
+refused."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -86,7 +87,7 @@ class Pool:
             self._idle.pop().driver.terminate()
 
     def release(self, connection: Connection, *, is_reusable: bool) -> None:
-        """Take a connection back."""
+        """Return a connection to the pool."""
         self._lent -= 1
         if is_reusable and not self._is_closed:
             connection.used_at = time.monotonic()
@@ -123,7 +124,7 @@ class Pool:
         try:
             await (wait_for(acquire(), self._url.timeout) if self._permits.locked() else acquire())
         except BaseException:
-            if is_acquired:  # together with a cancellation
+            if is_acquired:  # the permit arrived together with a cancellation
                 self._permits.release()
             raise
 
@@ -200,7 +201,7 @@ def _is_full(error: BaseException) -> bool:
 
 
 def _relevance(error: BaseException) -> tuple[bool, bool]:
-    """Rank the errors of several hosts: an answer says more than a host that is down."""
+    """Rank the errors of several hosts: an error from a server is more informative than a host that is down."""
     return _is_full(error), isinstance(error, (asyncpg.PostgresError, ValueError))
 
 

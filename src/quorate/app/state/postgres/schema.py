@@ -494,7 +494,7 @@ _UPGRADE_ONCE: Final = f"""
 """
 
 UPGRADE: Final = " ".join(_exclusively(_UPGRADE_ONCE).split())
-"""One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers go on meanwhile."""
+"""One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers keep running."""
 
 REWRITE: Final = _exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
 """One statement that makes the functions of a renamed schema use its new name."""

@@ -1,8 +1,8 @@
 """The :class:`StateStore` in PostgreSQL.
 
 The versions of a key only grow. They are odd while the key has a head, and even otherwise. A deleted head leaves a
-tombstone for an hour, which refuses late commits. After that the key accepts any even version, so that an owner who
-still remembers the tombstone can go on.
+tombstone for an hour, which refuses late commits. After that the key accepts any even version, so that an owner that
+still remembers the tombstone can continue.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quorate.errors import LimitExceeded, Moved
 __all__ = ["PostgresStore"]
 
 LANES: Final = 2
-"""The most groups of commits in flight. A slot has one lane: overlapping shared locks could starve its next owner."""
+"""The number of concurrent commit groups. A slot has one lane: overlapping shared locks could starve its next owner."""
 COMMIT_BYTES_MAX: Final = 64 << 20
 DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
@@ -46,7 +46,7 @@ class PostgresStore:
         self.continuity: Final = Continuity(database, app, cluster)
         self._database = database
         self._upkeep = asyncio.Lock()
-        """For seals and purges, which share a lane."""
+        """Serializes seals and purges, which share a lane."""
         self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
         self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
@@ -181,7 +181,8 @@ class PostgresStore:
     # Writing
 
     async def purge(self, now: float) -> None:
-        """Delete the tombstones that are an hour old at ``now``. Each holds its key, and no commit may come for it."""
+        """Delete the tombstones that are an hour old at ``now``. Each still names its key, and may never see a
+        commit."""
         deleted = PURGE_ROWS
         while deleted == PURGE_ROWS:
             async with self._upkeep:

@@ -53,7 +53,7 @@ _TCP_OPTIONS: Final = {
     "keepalives_idle": ("TCP_KEEPIDLE", 30), "keepalives_interval": ("TCP_KEEPINTVL", 0),
     "keepalives_count": ("TCP_KEEPCNT", 0), "tcp_user_timeout": ("TCP_USER_TIMEOUT", 0),
 }  # fmt: skip
-"""Each with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""
+"""Each option with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""
 
 _log = logging.getLogger("quorate.app")
 
