@@ -17,11 +17,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from quorate.client._tasks import get_key
 from quorate.client.backend import ClientSession, Events, Member, Rows, State
 from quorate.client.background import BackgroundLoop, EventDispatcher, dispatcher_of, run_callback
 from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
-from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of
+from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of, invalid_answer
 from quorate.engine import messages
 from quorate.engine.imports import lazy_import
 from quorate.engine.messages import Kind
@@ -95,7 +96,13 @@ def _decode_result(data: bytes | None) -> Result:
     try:
         return Result.decode(data or b"")
     except InvalidArgument as error:
-        raise ConnectionLost(f"invalid answer from the node: {error}") from None
+        raise invalid_answer(error) from None
+
+
+def _may_retry(error: QuorateError, seconds_left: float, idempotent: bool) -> bool:
+    """Whether a failed request can safely be sent again, and its answer could still arrive in time."""
+    is_safe = isinstance(error, (NotLeader, NoQuorum)) or (idempotent and isinstance(error, ConnectionLost))
+    return is_safe and seconds_left > RETRY_MARGIN_SECONDS
 
 
 def _queue_was_full(outcomes: list[Any]) -> bool:
@@ -182,13 +189,17 @@ class NativeBackend:
             engine = self._engine()
             try:
                 return (yield send(engine, max(deadline - time.monotonic(), 0.0)))
-            except (NotLeader, NoQuorum):
-                if deadline - time.monotonic() <= RETRY_MARGIN_SECONDS:
-                    raise
-            except ConnectionLost:
-                if not idempotent or deadline - time.monotonic() <= RETRY_MARGIN_SECONDS:
+            except QuorateError as error:
+                if not _may_retry(error, deadline - time.monotonic(), idempotent):
                     raise
             yield Pause(RETRY_SECONDS)
+
+    def _query_again(self, error: QuorateError, body: bytes, seconds_left: float) -> Flow[Any]:
+        """Repeat a query whose first attempt has failed, or raise the error of that attempt."""
+        if not _may_retry(error, seconds_left, True):
+            raise error
+        yield Pause(RETRY_SECONDS)
+        return (yield from self._ask(Kind.QUERY, body, seconds_left - RETRY_SECONDS))
 
     def _ask(self, kind: Kind, body: bytes, timeout: float) -> Flow[Any]:
         """Send a request that changes nothing."""
@@ -199,13 +210,13 @@ class NativeBackend:
         try:
             return decode(result or b"")
         except InvalidArgument as error:
-            raise ConnectionLost(f"invalid answer from the node: {error}") from None
+            raise invalid_answer(error) from None
 
     # Writing
 
     def _too_large(self, command: bytes, timeout: float) -> Flow[QuorateError | None]:
         """Return the error for a value above the cluster's limit. Such a command is not sent."""
-        size = commands.largest_value(command) if len(command) > VALUE_BYTES else 0
+        size = commands.largest_value(command)
         if size <= max(VALUE_BYTES, self._value_limit):
             return None
         status = yield from self._read(Kind.STATUS, b"", messages.decode_status, timeout)
@@ -219,8 +230,7 @@ class NativeBackend:
     def write(self, command: bytes, timeout: float, client_session: ClientSession | None = None) -> Flow[Result]:
         """See :class:`~quorate.client.backend.Backend`."""
         self._check_open()
-        too_large = yield from self._too_large(command, timeout)
-        if too_large is not None:
+        if len(command) > VALUE_BYTES and (too_large := (yield from self._too_large(command, timeout))) is not None:
             raise too_large
         if client_session is not None:
             return _decode_result((yield client_session.submit(command, timeout))[1])
@@ -334,8 +344,7 @@ class NativeBackend:
 
     def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
         """See :class:`~quorate.client.backend.Backend`."""
-        body = messages.key_query(key, local=local)
-        return (yield from self._read(Kind.QUERY, body, _store.decode_key, timeout))[1]
+        return get_key(self, key, local, timeout)
 
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False

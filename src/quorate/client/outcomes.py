@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from quorate.errors import (
+    ConnectionLost,
     Indeterminate,
     InvalidArgument,
     LimitExceeded,
@@ -24,7 +25,16 @@ from quorate.errors import (
 )
 from quorate.store.views import Limit, PermitKind, Result, Status
 
-__all__ = ["EXPECTED", "KINDS", "check_repeatable", "checked", "error_of", "member_error", "revision_of"]
+__all__ = [
+    "EXPECTED",
+    "KINDS",
+    "check_repeatable",
+    "checked",
+    "error_of",
+    "invalid_answer",
+    "member_error",
+    "revision_of",
+]
 
 RETRY_MARGIN_SECONDS: Final = 0.05
 """With less time than this left, a request is not sent again: the answer would come too late."""
@@ -133,6 +143,11 @@ def checked(result: Result) -> Result:
     if error is not None:
         raise error
     return result
+
+
+def invalid_answer(error: InvalidArgument) -> ConnectionLost:
+    """Return the exception for an answer that cannot be decoded."""
+    return ConnectionLost(f"invalid answer from the node: {error}")
 
 
 _unpack_head: Callable[[bytes], tuple[int, int]] = struct.Struct("<BxQ").unpack_from

@@ -8,25 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import weakref
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, Protocol, TypeVar, final
+from collections.abc import Callable
+from typing import Any, Protocol, TypeVar, final
 
-from quorate.client.flow import Flow, Pause, Step
-from quorate.client.outcomes import check_repeatable, checked, revision_of
-from quorate.engine._engine import ClientSession, Completions, Cork
-from quorate.engine.shutdown import is_over
+from quorate.client._tasks import BaseRunner, LoopAnswers
+from quorate.client.flow import Flow
+from quorate.client.outcomes import check_repeatable, checked
+from quorate.engine._engine import ClientSession, Completions
 from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLost
 from quorate.store.views import Result
 
-__all__ = ["AsyncRunner", "in_thread", "rest_if_over_in_loop"]
+__all__ = ["AsyncRunner", "in_thread"]
 
 T = TypeVar("T")
-
-CORK_ABOVE: Final = 16
-"""With so many requests in flight, the engine is woken once in each pass of the event loop, and not for each request.
-With fewer, the first request would only wait longer."""
 
 
 class Writable(Protocol):
@@ -38,38 +33,36 @@ class Writable(Protocol):
 
 
 @final
-class AsyncRunner:
-    """Runs flows in the running event loop. Only its thread may call the methods."""
+class AsyncRunner(BaseRunner):
+    """Runs flows in the running event loop. Only its thread may call the methods.
+
+    :meth:`run` and :meth:`write` are compiled, in ``_tasks.pyx``.
+    """
 
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._completions: Completions | None = None
-        self._cork = Cork()
         self._finalizer: weakref.finalize[Any, Any] | None = None
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop of the latest request, or None. Any thread may read it."""
-        return self._loop
+        answers = self._answers
+        return None if answers is None else answers.loop
 
-    def _attach_to_loop(self) -> tuple[asyncio.AbstractEventLoop, Completions]:
-        """Return the running event loop, and the completions that wake it."""
+    @property
+    def _completions(self) -> Completions | None:
+        return None if self._answers is None else self._answers.completions
+
+    def _attach_to_loop(self) -> None:
+        """Let the running event loop deliver the answers. The previous loop, if any, must be closed."""
         loop = asyncio.get_running_loop()
-        if self._loop is not loop or self._completions is None:
-            if self._loop is not None and not self._loop.is_closed():
+        if self._answers is not None:
+            if not self._answers.loop.is_closed():
                 raise ConfigError("this client belongs to another event loop; create one client for each event loop")
-            if self._completions is not None:
-                self._completions.close()
-            self._completions = Completions()
-            self._loop = loop
-            loop.add_reader(self._completions.fd, self._completions.settle)
-            self._finalizer = weakref.finalize(self, _dropped, loop, self._completions)
-            self._finalizer.atexit = False
-        return loop, self._completions
-
-    def run(self, flow: Flow[T]) -> Coroutine[Any, Any, T]:
-        """Run a flow, and return its result. Canceling the task raises CancelledError inside the flow."""
-        return self._run(flow, None)
+            self._answers.completions.close()
+        answers = self._answers = LoopAnswers(loop)
+        loop.add_reader(answers.completions.fd, answers.deliver)
+        self._finalizer = weakref.finalize(self, _dropped, loop, answers.completions)
+        self._finalizer.atexit = False
 
     def start(self, flow: Flow[T]) -> asyncio.Future[T]:
         """Send the first request of a flow at once, and return a future for the result."""
@@ -80,86 +73,29 @@ class AsyncRunner:
             future: asyncio.Future[T] = loop.create_future()
             future.set_result(end.value)
             return future
-        return loop.create_task(self._run(flow, step))
+        return loop.create_task(BaseRunner.run(self, flow, step))
 
-    async def write(self, backend: Writable, command: bytes, timeout: float) -> int:
-        """Send a command of its own, and return the revision.
-
-        Programs await thousands of writes at a time, and each Python call on this path costs them a few percent. So it
-        uses no flow and no helper.
-        """
-        session = backend.direct_session(command)
-        if session is not None:
-            future: asyncio.Future[int] = asyncio.Future()
-            completions = self._completions
-            if completions is None or future.get_loop() is not self._loop:
-                _, completions = self._attach_to_loop()
-            begun = time.monotonic()
-            try:
-                if completions.waiting >= CORK_ABOVE:
-                    self._cork.begin()
-                try:
-                    session.submit(command, timeout).attach(completions, future, revision_of)
-                finally:
-                    if self._cork.end():
-                        future.get_loop().call_soon(self._cork.flush)
-                return await future
-            except QuorateError as error:
-                await rest_if_over_in_loop()
-                if not isinstance(error, SessionLost):
-                    raise
-                timeout -= time.monotonic() - begun
-                check_repeatable(error, timeout)
-        return checked(await self._run(backend.write(command, timeout), None)).revision
-
-    async def _run(self, flow: Flow[T], step: Step | None) -> T:
-        # All in one coroutine, because every request pays for each further one.
-        loop, completions = self._attach_to_loop()
-        cork = self._cork
-        try:
-            if step is None:
-                if completions.waiting < CORK_ABOVE:
-                    step = next(flow)
-                else:
-                    cork.begin()
-                    try:
-                        step = next(flow)
-                    finally:
-                        if cork.end():
-                            loop.call_soon(cork.flush)
-            while True:
-                try:
-                    if isinstance(step, Pause):
-                        answer: Any = await asyncio.sleep(step.seconds, None)
-                    elif step.done:
-                        answer = step.wait(0.0)
-                    else:
-                        future = loop.create_future()
-                        step.attach(completions, future)
-                        answer = await future
-                except BaseException as error:  # noqa: PERF203
-                    step = flow.throw(error)
-                else:
-                    step = flow.send(answer)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        except QuorateError:
-            await rest_if_over_in_loop()
-            raise
+    async def _write_with_flow(
+        self, backend: Writable, command: bytes, timeout: float, error: QuorateError | None
+    ) -> int:
+        """Finish a :meth:`write` that cannot use the shared session directly, or that has failed with ``error``."""
+        if error is not None:
+            if not isinstance(error, SessionLost):
+                raise error
+            check_repeatable(error, timeout)
+        return checked(await BaseRunner.run(self, backend.write(command, timeout))).revision
 
     def close(self) -> None:
         """End the runner. Flows that still wait raise ConnectionLost. A second call does nothing."""
         if self._finalizer is not None:
             self._finalizer.detach()
-        if self._completions is not None:
-            if self._loop is not None and not self._loop.is_closed():
-                self._loop.remove_reader(self._completions.fd)
-            for future in self._completions.close():
+        answers, self._answers = self._answers, None
+        if answers is not None:
+            if not answers.loop.is_closed():
+                answers.loop.remove_reader(answers.completions.fd)
+            for future in answers.completions.close():
                 if not future.done():
                     future.set_exception(ConnectionLost("the client was closed before the answer arrived"))
-            self._completions = None
-            self._loop = None
 
 
 async def in_thread(function: Callable[[], T]) -> T:
@@ -176,12 +112,6 @@ async def in_thread(function: Callable[[], T]) -> T:
                 loop.call_soon_threadsafe(lambda: None)
 
     return await loop.run_in_executor(None, call)
-
-
-async def rest_if_over_in_loop() -> None:
-    """Never return in a daemon thread at the end of the interpreter; see :mod:`quorate.engine.shutdown`."""
-    if is_over():
-        await asyncio.get_running_loop().create_future()
 
 
 def _dropped(loop: asyncio.AbstractEventLoop, completions: Completions) -> None:

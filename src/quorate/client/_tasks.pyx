@@ -1,0 +1,229 @@
+# distutils: language = c++
+# distutils: sources = csrc/poller.c
+"""The path of a successful request of an asyncio task: send it, wait for its answer, and resume the task.
+
+``runner.py`` attaches a runner to its event loop and handles failures. Everything here belongs to the thread of that loop.
+"""
+
+from asyncio import get_running_loop, sleep
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.ref cimport Py_DECREF, PyObject
+from libc.stdint cimport uint8_t, uint64_t
+from quorate._csrc cimport load_le64
+from quorate.engine._csrc cimport clock_microseconds
+from quorate.engine._engine cimport OUTCOME_DONE, REQUEST_QUERY, Completions, Cork, PendingReply, Request, request_release
+from quorate.store._csrc cimport RESULT_HEAD
+
+from quorate.client.flow import Pause
+from quorate.client.outcomes import invalid_answer, revision_of
+from quorate.engine.messages import key_query
+from quorate.engine.shutdown import is_over
+from quorate.errors import InvalidArgument, QuorateError
+from quorate.store._store import decode_key
+
+
+cdef extern from "Python.h":
+    ctypedef enum PySendResult:
+        PYGEN_RETURN
+        PYGEN_ERROR
+    PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
+
+cdef enum:
+    # With so many requests in flight, the engine is woken once for all that a pass of the event loop sends. With fewer, the
+    # first request would only wait longer.
+    CORK_ABOVE = 16
+    # The cluster starts on so many requests while the tasks prepare the next ones. Smaller groups cost more log syncs.
+    FLUSH_EVERY = 256
+
+
+@cython.final
+cdef class LoopAnswers:
+    """Delivers the answers of native engines to the tasks of one event loop, which calls :meth:`deliver`."""
+
+    cdef readonly object loop
+    cdef readonly Completions completions
+    cdef Cork cork
+    cdef Py_ssize_t delivering  # how many answers the running call of deliver() has taken; otherwise 0
+
+    def __init__(self, loop):
+        self.loop, self.completions, self.cork = loop, Completions(), Cork()
+
+    cdef int before_sending(self) except -1:
+        """Hold back the wake-up of the engine if many requests are in flight. Call `after_sending` next."""
+        if len(self.completions.pending) + self.delivering >= CORK_ABOVE:
+            self.cork.begin()
+            return 1
+        return 0
+
+    cdef int after_sending(self, bint is_corked) except -1:
+        if is_corked and self.cork.end() and not self.delivering:
+            self.loop.call_soon(self.cork.flush)
+        return 0
+
+    cdef object future_of(self, object answer):
+        future = self.loop.create_future()
+        if isinstance(answer, PendingReply):
+            self.completions.add(<PendingReply> answer, future, None)
+        else:
+            answer.attach(self.completions, future)
+        return future
+
+    cdef list take_replies(self):
+        """Return the replies that were answered since the last call, oldest first."""
+        cdef list replies = []
+        cdef Request *request = self.completions.take_answered()
+        cdef Request *following
+        while request != NULL:
+            following = request.next
+            replies.append(<object> request.handle)
+            self.completions.pending.discard(<object> request.handle)
+            request_release(request)
+            request = following
+        return replies
+
+    def deliver(self):
+        """Resume the tasks whose answers have arrived, and wake the engine for their next requests."""
+        cdef bint at_once = not self.loop.get_debug()  # asyncio's warning about a slow callback should name the task
+        cdef list replies = self.take_replies()
+        self.delivering = len(replies)
+        replies.reverse()
+        try:
+            # Each reply is freed before the next task allocates. So the garbage collector sees no growth, and does not run.
+            while replies:
+                complete(<PendingReply> replies.pop(), at_once)
+                if (self.delivering - len(replies)) % FLUSH_EVERY == 0:
+                    self.cork.flush()
+        finally:
+            self.delivering = 0
+            self.cork.flush()
+            while replies:  # a task has raised KeyboardInterrupt or SystemExit; the others continue when the loop runs again
+                complete(<PendingReply> replies.pop(), False)
+
+
+cdef int complete(PendingReply reply, bint at_once) except -1:
+    """Complete the future of a reply, unless it was canceled. With ``at_once``, resume its task in this call.
+
+    A future would schedule the task with ``call_soon``, which costs half as much as the rest of a put. To avoid that, this
+    function reads the private attribute ``_callbacks``. A future without it is completed in the usual way.
+    """
+    future, reply.attached = reply.attached, None
+    if future.done():
+        return 0
+    try:
+        if reply.request.outcome != OUTCOME_DONE:
+            future.set_exception(reply.error())
+            return 0
+        value = reply.value()
+    except Exception as error:
+        future.set_exception(error)
+        return 0
+    callbacks = getattr(future, "_callbacks", None) if at_once else None
+    if not callbacks or len(callbacks) != 1:
+        future.set_result(value)
+        return 0
+    resume, context = callbacks[0]
+    future.remove_done_callback(resume)
+    future.set_result(value)
+    context.run(resume, future)
+    return 0
+
+
+cdef object resume_flow(object flow, object value, bint *has_ended):
+    """Return the next step of a flow, or its result. Unlike ``flow.send``, this creates no StopIteration."""
+    cdef PyObject *returned = NULL
+    has_ended[0] = PyIter_Send(flow, value, &returned) == PYGEN_RETURN
+    step = <object> returned
+    Py_DECREF(step)
+    return step
+
+
+async def rest_if_over_in_loop():
+    """Never return in a daemon thread at the end of the interpreter; see :mod:`quorate.engine.shutdown`."""
+    if is_over():
+        await get_running_loop().create_future()
+
+
+cdef class BaseRunner:
+    """The compiled part of :class:`~quorate.client.runner.AsyncRunner`."""
+
+    cdef public LoopAnswers _answers  # None until the first request, and after close()
+
+    cdef LoopAnswers current_answers(self):
+        if self._answers is None or self._answers.loop is not get_running_loop():
+            self._attach_to_loop()
+        return self._answers
+
+    async def run(self, flow, step=None):
+        """Run a flow, and return its result. Canceling the task raises CancelledError inside the flow.
+
+        ``step`` is the first step, if the caller has already taken it from the flow.
+        """
+        cdef LoopAnswers answers = self.current_answers()
+        cdef bint has_ended = False, is_corked
+        try:
+            if step is None:
+                is_corked = answers.before_sending()
+                try:
+                    step = resume_flow(flow, None, &has_ended)
+                finally:
+                    answers.after_sending(is_corked)
+            while not has_ended:
+                try:
+                    if isinstance(step, Pause):
+                        value = await sleep(step.seconds)
+                    elif step.done:
+                        value = step.wait(0.0)
+                    else:
+                        value = await answers.future_of(step)
+                except BaseException as error:
+                    step = flow.throw(error)
+                else:
+                    step = resume_flow(flow, value, &has_ended)
+        except StopIteration as end:
+            return end.value
+        except QuorateError:
+            await rest_if_over_in_loop()
+            raise
+        return step
+
+    async def write(self, backend, bytes command, double timeout):
+        """Send a command in the client's shared session, and return the revision. This needs no flow unless it fails."""
+        cdef LoopAnswers answers
+        cdef uint64_t sent_at = clock_microseconds()
+        cdef bint is_corked
+        cdef bytes result
+        session = backend.direct_session(command)
+        if session is None:
+            return await self._write_with_flow(backend, command, timeout, None)
+        answers = self.current_answers()
+        try:
+            is_corked = answers.before_sending()
+            try:
+                reply = session.submit(command, timeout)
+            finally:
+                answers.after_sending(is_corked)
+            index, result = await answers.future_of(reply)
+            if result is not None and len(result) >= RESULT_HEAD and result[0] == 0:  # Status.OK
+                return load_le64(<const uint8_t *> PyBytes_AS_STRING(result) + 2)
+            return revision_of(index, result)
+        except QuorateError as error:
+            await rest_if_over_in_loop()
+            return await self._write_with_flow(backend, command, timeout - (clock_microseconds() - sent_at) / 1e6, error)
+
+
+def get_key(backend, bytes key not None, bint local, double timeout):
+    """The flow that reads a key over the network. If the first attempt fails, ``backend`` decides about further ones."""
+    cdef uint64_t sent_at = clock_microseconds()
+    body = key_query(key, local=local)
+    backend._check_open()
+    client = backend._engine()
+    try:
+        _, result = yield client.ask(REQUEST_QUERY, body, timeout)
+    except QuorateError as error:
+        _, result = yield from backend._query_again(error, body, timeout - (clock_microseconds() - sent_at) / 1e6)
+    try:
+        return decode_key(result or b"")[1]
+    except InvalidArgument as error:
+        raise invalid_answer(error) from None
