@@ -226,13 +226,13 @@ class Backend(Protocol):
         """Return the members of the cluster. Like the next two methods, this blocks."""
 
     def change(
-        self, what: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
+        self, action: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
     ) -> None:
         """Change a member, and return when the change is committed and applied. Changes that are already made are
         skipped.
 
-        ``what``: ``"add"`` (as a learner; ``promote`` makes it a voter), ``"promote"``, ``"remove"``, ``"address"``, or
-        ``"replace"`` by the member ``new`` at an address.
+        ``action``: ``"add"`` (as a learner; ``promote`` makes it a voter), ``"promote"``, ``"remove"``, ``"address"``,
+        or ``"replace"`` by the member ``new`` at an address.
         """
 
     def transfer(self, name: str | None, timeout: float) -> str:

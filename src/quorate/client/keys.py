@@ -34,7 +34,7 @@ def key_of(key: Key, prefix: bytes = b"") -> bytes:
     >>> key_of("rate", b"app/")
     b'app/rate'
     """
-    raw = _raw(key, "key")
+    raw = key.encode() if type(key) is str and key.isascii() else _raw(key, "key")  # the usual case saves a call
     if not raw:
         raise InvalidArgument("invalid key: a key cannot be empty")
     if prefix:

@@ -1,8 +1,7 @@
-"""What the two backends over a native loop share: the requests of Quorate's own protocol, to a node in this process or
-over a connection.
+"""The requests of Quorate's own protocol, to a node in this process or over a connection.
 
-Subclasses know where the loop is. `engine/messages.py` makes the bodies of requests, `store/decode.pxi` decodes the
-answers.
+The two subclasses provide the native loop. `engine/messages.py` encodes the requests, and `store/decode.pxi` decodes
+the answers.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
-from quorate.client._tasks import get_key
+from quorate.client._requests import VALUE_BYTES, BaseBackend
 from quorate.client.backend import ClientSession, Events, Member, Rows, State
 from quorate.client.background import BackgroundLoop, EventDispatcher, dispatcher_of, run_callback
 from quorate.client.capabilities import QUORATE
@@ -43,11 +42,8 @@ from quorate.errors import (
 )
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.node.membership import Manager
-from quorate.store import KeyValue, Reader, _store, commands
+from quorate.store import Reader, _store, commands
 from quorate.store.views import Acquisition, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
-
-if TYPE_CHECKING:
-    from quorate.engine._engine import ClientSession as NativeSession
 
 __all__ = ["NativeBackend", "own_label"]
 
@@ -60,13 +56,11 @@ PIECE_COMMANDS: Final = 16_384
 PIECES_IN_FLIGHT: Final = 2
 """More pieces of one call would only fill the queue that all calls share."""
 TTL_SECONDS: Final = 10.0
-"""Of the session for writes that belong to no other session."""
+"""The ttl of the session for writes that belong to no other session."""
 GOODBYE_SECONDS: Final = 1.0
 """How long closing a client waits for the end of its sessions. Without an answer they end after their ttl."""
-VALUE_BYTES: Final = 1 << 20
-"""The cluster's limit for values, unless it was changed. Larger values are compared with the cluster's limit first."""
 ANSWER_BYTES: Final = 4 << 20
-"""Most bytes of rows in one answer. Larger ranges are read in pieces."""
+"""The maximum size of the rows in one answer. Larger ranges are read in pieces."""
 
 
 _STATES: Final = {"connected": State.CONNECTED, "suspended": State.SUSPENDED, "stopped": State.LOST}
@@ -92,13 +86,6 @@ def _background() -> BackgroundLoop:
     return BackgroundLoop()
 
 
-def _decode_result(data: bytes | None) -> Result:
-    try:
-        return Result.decode(data or b"")
-    except InvalidArgument as error:
-        raise invalid_answer(error) from None
-
-
 def _may_retry(error: QuorateError, seconds_left: float, idempotent: bool) -> bool:
     """Whether a failed request can safely be sent again, and its answer could still arrive in time."""
     is_safe = isinstance(error, (NotLeader, NoQuorum)) or (idempotent and isinstance(error, ConnectionLost))
@@ -110,8 +97,11 @@ def _queue_was_full(outcomes: list[Any]) -> bool:
     return bool(outcomes) and all(isinstance(outcome, Overloaded) for outcome in outcomes)
 
 
-class NativeBackend:
-    """A :class:`~quorate.client.backend.Backend` over the native loop of a node or client, the *engine*."""
+class NativeBackend(BaseBackend):
+    """A :class:`~quorate.client.backend.Backend` over the native loop of a node or client, the *engine*.
+
+    :meth:`write`, :meth:`direct_session` and :meth:`get` are compiled, in ``_requests.pyx``.
+    """
 
     capabilities: Final = QUORATE
 
@@ -126,8 +116,9 @@ class NativeBackend:
         self._label = self._given_label or own_label()
         self._closes = Slot(True)  # taken by the caller that closes the client
         self._turn = Turn()  # for callers that open a shared session
-        # Shared sessions by their ttl, each with its engine. 0: the one for writes without a session.
+        # Shared sessions by their ttl, each with its engine. Key 0 is for writes without a session.
         self._pools: dict[float, tuple[Any, ClientSession]] = {}
+        self._remember_default_session(None)
         self._background = _background()
         weakref.finalize(self, self._background.abandon).atexit = False
         # Open sessions by their ids in events. A session ends when its last reference is dropped.
@@ -173,10 +164,16 @@ class NativeBackend:
             client_session: ClientSession = engine.client_session(ttl, label=self._label.encode()[:255])
             self._client_sessions[client_session.id] = client_session
             self._pools[key] = (engine, client_session)
-            if self._closed:  # meanwhile, so that close() did not see this session
-                self._pools.clear()
+            if not key:
+                self._remember_default_session(client_session)
+            if self._closed:  # close() has run meanwhile, and did not see this session
+                self._forget_shared_sessions()
                 self._check_open()
             return client_session
+
+    def _forget_shared_sessions(self) -> None:
+        self._pools.clear()
+        self._remember_default_session(None)
 
     def _request(self, send: Callable[[Any, float], Answer], timeout: float, *, idempotent: bool = False) -> Flow[Any]:
         """Send a request, and send it again while it is proven that nothing happened.
@@ -220,48 +217,23 @@ class NativeBackend:
         if size <= max(VALUE_BYTES, self._value_limit):
             return None
         status = yield from self._read(Kind.STATUS, b"", messages.decode_status, timeout)
-        self._value_limit = status.get("store", {}).get(
-            "value_bytes_max", VALUE_BYTES_MAX
-        )  # old nodes do not report it
+        # Older nodes do not report the limit.
+        self._value_limit = status.get("store", {}).get("value_bytes_max", VALUE_BYTES_MAX)
         if size <= self._value_limit:
             return None
         return error_of(Result(Status.LIMIT, ResultFlag(0), 0, int(Limit.VALUE_BYTES)))
 
-    def write(self, command: bytes, timeout: float, client_session: ClientSession | None = None) -> Flow[Result]:
-        """See :class:`~quorate.client.backend.Backend`."""
-        self._check_open()
-        if len(command) > VALUE_BYTES and (too_large := (yield from self._too_large(command, timeout))) is not None:
-            raise too_large
-        if client_session is not None:
-            return _decode_result((yield client_session.submit(command, timeout))[1])
-        deadline = time.monotonic() + timeout
-        seconds = timeout
-        while True:
-            session = self._default_session()
-            try:
-                return _decode_result((yield session.submit(command, seconds))[1])
-            except SessionLost as lost:
-                over_limit = self._over_limit(session)
-                if over_limit is not None:
-                    raise over_limit from None
-                seconds = deadline - time.monotonic()
-                check_repeatable(lost, seconds)
+    def _check_repeatable(self, client_session: ClientSession, lost: SessionLost, seconds_left: float) -> None:
+        """Return if a write can be repeated after the loss of the shared session. Otherwise raise the write's error."""
+        over_limit = self._over_limit(client_session)
+        if over_limit is not None:
+            raise over_limit from None
+        check_repeatable(lost, seconds_left)
 
     def _over_limit(self, client_session: ClientSession) -> LimitExceeded | None:
-        """Return the limit that kept the cluster from opening a shared session. Another one would be refused too."""
+        """Return the limit that kept the cluster from opening a shared session. A new one would be refused too."""
         refused = self.refusal(client_session)
         return refused if isinstance(refused, LimitExceeded) else None
-
-    def direct_session(self, command: bytes) -> NativeSession | None:
-        """See :class:`~quorate.client.backend.Backend`."""
-        if len(command) > VALUE_BYTES:
-            return None
-        # Every put comes here, so the usual case makes as few calls as it can. A closed client has no pools.
-        pooled: Any = self._pools.get(0.0)
-        if pooled is not None and pooled[0] is self._engine() and pooled[1].state == "open":
-            return pooled[1]  # type: ignore[no-any-return]
-        self._check_open()
-        return cast("NativeSession", self._default_session())
 
     def write_many(
         self, commands: Sequence[bytes], timeout: float, client_session: ClientSession | None = None
@@ -341,10 +313,6 @@ class NativeBackend:
     def copy(self) -> Reader | None:
         """See :class:`~quorate.client.backend.Backend`."""
         return None
-
-    def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
-        """See :class:`~quorate.client.backend.Backend`."""
-        return get_key(self, key, local, timeout)
 
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False
@@ -456,8 +424,8 @@ class NativeBackend:
         with contextlib.suppress(SessionLost):  # it has ended, as the caller wants
             yield client_session.close(timeout)
         if is_lost and client_session.session:
-            # Lost here by the local clock or a limit. The cluster may keep the session, with its keys, for up to its
-            # ttl.
+            # The local clock or a time limit has ended the session. Without this request, the cluster could keep the
+            # session and its keys for up to its ttl.
             end = commands.session_end(client_session.session, SessionEnd.GOODBYE)
             with contextlib.suppress(QuorateError):
                 yield from self._request(
@@ -585,17 +553,17 @@ class NativeBackend:
         ]
 
     def change(
-        self, what: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
+        self, action: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
     ) -> None:
         """See :class:`~quorate.client.backend.Backend`."""
         manager = self._manager()
-        if what == "add":
+        if action == "add":
             manager.add(name, address, promote=promote, timeout=timeout)
-        elif what == "promote":
+        elif action == "promote":
             manager.promote(name, timeout=timeout)
-        elif what == "remove":
+        elif action == "remove":
             manager.remove(name, timeout=timeout)
-        elif what == "address":
+        elif action == "address":
             manager.change_address(name, address, timeout=timeout)
         else:
             manager.replace(name, new, address, timeout=timeout)
@@ -618,7 +586,7 @@ class NativeBackend:
         self._client_sessions.clear()
         self._callbacks.clear()
         self._watched.clear()
-        self._pools.clear()
+        self._forget_shared_sessions()
         self._background.close()
         if self._dispatcher is not None:
             self._dispatcher.forget(self._handle_event)

@@ -1,7 +1,7 @@
 """Runs flows in an event loop of asyncio. No thread waits for a request, and one wake-up serves all answers that have
 arrived.
 
-One runner serves one client in one event loop.
+One runner serves one client in one event loop. This file attaches it to the loop, closes it, and handles failed writes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, final
 
-from quorate.client._tasks import BaseRunner, LoopAnswers
+from quorate.client._requests import BaseRunner, LoopAnswers
 from quorate.client.flow import Flow
 from quorate.client.outcomes import check_repeatable, checked
 from quorate.engine._engine import ClientSession, Completions
@@ -36,17 +36,17 @@ class Writable(Protocol):
 class AsyncRunner(BaseRunner):
     """Runs flows in the running event loop. Only its thread may call the methods.
 
-    :meth:`run` and :meth:`write` are compiled, in ``_tasks.pyx``.
+    :meth:`run` and :meth:`write` are compiled, in ``_requests.pyx``.
     """
 
     def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._finalizer: weakref.finalize[Any, Any] | None = None
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop of the latest request, or None. Any thread may read it."""
-        answers = self._answers
-        return None if answers is None else answers.loop
+        return self._loop
 
     @property
     def _completions(self) -> Completions | None:
@@ -60,6 +60,7 @@ class AsyncRunner(BaseRunner):
                 raise ConfigError("this client belongs to another event loop; create one client for each event loop")
             self._answers.completions.close()
         answers = self._answers = LoopAnswers(loop)
+        self._loop = loop
         loop.add_reader(answers.completions.fd, answers.deliver)
         self._finalizer = weakref.finalize(self, _dropped, loop, answers.completions)
         self._finalizer.atexit = False
@@ -89,7 +90,7 @@ class AsyncRunner(BaseRunner):
         """End the runner. Flows that still wait raise ConnectionLost. A second call does nothing."""
         if self._finalizer is not None:
             self._finalizer.detach()
-        answers, self._answers = self._answers, None
+        answers, self._answers, self._loop = self._answers, None, None
         if answers is not None:
             if not answers.loop.is_closed():
                 answers.loop.remove_reader(answers.completions.fd)

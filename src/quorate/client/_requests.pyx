@@ -1,11 +1,12 @@
 # distutils: language = c++
 # distutils: sources = csrc/poller.c
-"""The path of a successful request of an asyncio task: send it, wait for its answer, and resume the task.
+"""The path of a successful request. Failures and retries are handled by the Python subclasses of these classes.
 
-``runner.py`` attaches a runner to its event loop and handles failures. Everything here belongs to the thread of that loop.
+:class:`BaseBackend` has the flows of writes and of ``get``, for threads and for asyncio. :class:`BaseRunner` runs flows in a
+task, and :class:`LoopAnswers` resumes the task when its answer has arrived.
 """
 
-from asyncio import get_running_loop, sleep
+from asyncio import Future, get_running_loop, sleep
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING
@@ -13,15 +14,19 @@ from cpython.ref cimport Py_DECREF, PyObject
 from libc.stdint cimport uint8_t, uint64_t
 from quorate._csrc cimport load_le64
 from quorate.engine._csrc cimport clock_microseconds
-from quorate.engine._engine cimport OUTCOME_DONE, REQUEST_QUERY, Completions, Cork, PendingReply, Request, request_release
+from quorate.engine._engine cimport (
+    CLIENT_SESSION_OPEN, OUTCOME_DONE, REQUEST_QUERY, ClientSession, Completions, Cork, PendingReply, Request, atomic_load8,
+    request_release,
+)
 from quorate.store._csrc cimport RESULT_HEAD
 
 from quorate.client.flow import Pause
 from quorate.client.outcomes import invalid_answer, revision_of
 from quorate.engine.messages import key_query
 from quorate.engine.shutdown import is_over
-from quorate.errors import InvalidArgument, QuorateError
+from quorate.errors import InvalidArgument, QuorateError, SessionLost
 from quorate.store._store import decode_key
+from quorate.store.views import Result
 
 
 cdef extern from "Python.h":
@@ -31,6 +36,7 @@ cdef extern from "Python.h":
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
 
 cdef enum:
+    VALUE_BYTES_DEFAULT = 1 << 20
     # With so many requests in flight, the engine is woken once for all that a pass of the event loop sends. With fewer, the
     # first request would only wait longer.
     CORK_ABOVE = 16
@@ -38,9 +44,87 @@ cdef enum:
     FLUSH_EVERY = 256
 
 
+# The cluster's limit for values, unless it was changed. Larger values are compared with the cluster's limit first.
+VALUE_BYTES = VALUE_BYTES_DEFAULT
+
+
+cdef inline double seconds_since(uint64_t start_us) noexcept:
+    return (clock_microseconds() - start_us) / 1e6
+
+
+cdef object decode_result(object answer):
+    try:
+        return Result.decode(answer[1] or b"")
+    except InvalidArgument as error:
+        raise invalid_answer(error) from None
+
+
+cdef class BaseBackend:
+    """The compiled part of :class:`~quorate.client.native.NativeBackend`. All threads may use it."""
+
+    cdef ClientSession shared  # for writes without a session of their own; None at first, after a fork, and after close()
+
+    def _remember_default_session(self, ClientSession session):
+        with cython.critical_section(self):
+            previous, self.shared = self.shared, session
+
+    cdef ClientSession open_default_session(self):
+        """Return the session for writes without one of their own, or None unless it is open in this process."""
+        with cython.critical_section(self):
+            session = self.shared
+        if session is not None and atomic_load8(&session.native.state) == CLIENT_SESSION_OPEN and session.alive():
+            return session
+        return None
+
+    def direct_session(self, bytes command not None):
+        """See :class:`~quorate.client.backend.Backend`."""
+        if len(command) > VALUE_BYTES_DEFAULT:
+            return None
+        session = self.open_default_session()
+        if session is not None:
+            return session
+        self._check_open()
+        return self._default_session()
+
+    def write(self, bytes command not None, double timeout, client_session=None):
+        """See :class:`~quorate.client.backend.Backend`."""
+        cdef double seconds_left = timeout
+        cdef uint64_t sent_at
+        self._check_open()
+        if len(command) > VALUE_BYTES_DEFAULT:
+            too_large = yield from self._too_large(command, timeout)
+            if too_large is not None:
+                raise too_large
+        if client_session is not None:
+            return decode_result((yield client_session.submit(command, timeout)))
+        sent_at = clock_microseconds()
+        while True:
+            session = <object> self.open_default_session() or self._default_session()
+            try:
+                return decode_result((yield session.submit(command, seconds_left)))
+            except SessionLost as lost:
+                seconds_left = timeout - seconds_since(sent_at)
+                self._check_repeatable(session, lost, seconds_left)
+
+    def get(self, bytes key not None, bint local, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        cdef uint64_t sent_at = clock_microseconds()
+        body = key_query(key, local=local)
+        self._check_open()
+        engine = self._engine()
+        try:
+            answer = yield engine.ask(REQUEST_QUERY, body, max(timeout, 0.0))
+        except QuorateError as error:
+            answer = yield from self._query_again(error, body, timeout - seconds_since(sent_at))
+        try:
+            return decode_key(answer[1] or b"")[1]
+        except InvalidArgument as error:
+            raise invalid_answer(error) from None
+
+
 @cython.final
 cdef class LoopAnswers:
-    """Delivers the answers of native engines to the tasks of one event loop, which calls :meth:`deliver`."""
+    """Delivers the answers of native engines to the tasks of one event loop. Only the thread of that loop may use it."""
 
     cdef readonly object loop
     cdef readonly Completions completions
@@ -63,7 +147,7 @@ cdef class LoopAnswers:
         return 0
 
     cdef object future_of(self, object answer):
-        future = self.loop.create_future()
+        future = Future(loop=self.loop)
         if isinstance(answer, PendingReply):
             self.completions.add(<PendingReply> answer, future, None)
         else:
@@ -210,20 +294,4 @@ cdef class BaseRunner:
             return revision_of(index, result)
         except QuorateError as error:
             await rest_if_over_in_loop()
-            return await self._write_with_flow(backend, command, timeout - (clock_microseconds() - sent_at) / 1e6, error)
-
-
-def get_key(backend, bytes key not None, bint local, double timeout):
-    """The flow that reads a key over the network. If the first attempt fails, ``backend`` decides about further ones."""
-    cdef uint64_t sent_at = clock_microseconds()
-    body = key_query(key, local=local)
-    backend._check_open()
-    client = backend._engine()
-    try:
-        _, result = yield client.ask(REQUEST_QUERY, body, timeout)
-    except QuorateError as error:
-        _, result = yield from backend._query_again(error, body, timeout - (clock_microseconds() - sent_at) / 1e6)
-    try:
-        return decode_key(result or b"")[1]
-    except InvalidArgument as error:
-        raise invalid_answer(error) from None
+            return await self._write_with_flow(backend, command, timeout - seconds_since(sent_at), error)
