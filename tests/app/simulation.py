@@ -89,6 +89,7 @@ class SimWaker:
     def __init__(self, client: FlowClient) -> None:
         self._client = client
         self.waiting: list[tuple[FlowTask[Any], asyncio.Future[Any]]] = []
+        self._launched: set[asyncio.Future[Any]] = set()
 
     async def run(self, flow: Any) -> Any:
         task = self._client.rig.spawn(flow, self._client)
@@ -106,6 +107,10 @@ class SimWaker:
 
     def start(self, flow: Any) -> asyncio.Future[Any]:
         return asyncio.get_running_loop().create_task(self.run(flow))
+
+    def launch(self, flow: Any) -> None:
+        self._launched.add(task := self.start(flow))
+        task.add_done_callback(self._launched.discard)
 
     def settle(self) -> None:
         """Report finished flows to the event loop."""

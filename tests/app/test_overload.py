@@ -327,7 +327,9 @@ async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
 
     pulse = Mock()
     pulse.has_stalled.return_value = False
-    receiver = dispatcher.RemoteDispatcher(Mock(host=_core.BaseHost({}, None)), pulse, Idle(None, None))
+    receiver = dispatcher.RemoteDispatcher(
+        Mock(host=_core.BaseHost({}, None, _core.Starter(None, None))), pulse, Idle(None, None)
+    )
 
     def lateness(seconds):
         call = Call(1, ADMIN, b"a", 0, 1, 5.0, b"", sent_at=time.monotonic() - seconds)

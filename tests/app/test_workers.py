@@ -18,7 +18,7 @@ import pytest
 import quorate.aio
 from app.shop import Cart, Ledger, app
 from quorate import CallFailed, Indeterminate, Moved
-from quorate.app.core._core import BaseHost, Deadlines
+from quorate.app.core._core import BaseHost, Deadlines, Starter
 from quorate.app.hosting.dispatcher import RemoteDispatcher
 from quorate.app.placement.plan import Decisions, Placer
 from quorate.app.placement.table import Table
@@ -189,7 +189,7 @@ async def follow_the_plan(workers: set[str]) -> None:
 
 def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happened() -> None:
     async def call() -> None:
-        unused = Mock(host=BaseHost({}, None))
+        unused = Mock(host=BaseHost({}, None, Starter(None, None)))
         loop = asyncio.get_running_loop()
         server, peers = (
             Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, Mock(), connection)),

@@ -135,6 +135,7 @@ class TaskRunner:
     def __init__(self, waker: AsyncRunner | None = None) -> None:
         self._waker = waker or AsyncRunner()
         self.write = self._waker.write
+        self.launch = self._waker.launch
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Future[Any]] = set()  # keeps running callbacks from being collected
 

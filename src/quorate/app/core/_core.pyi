@@ -16,7 +16,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo, Finish
 from quorate.app.model.slots import Claim, Slot, SlotId
 from quorate.app.state.head import Head, Result
-from quorate.app.state.messages import StoredMessage
+from quorate.app.state.messages import Receipt, StoredMessage
 from quorate.app.state.store import Address, Commit, Entry, Kind
 from quorate.app.transport.wire import Call, Extra, HandOver, Message, Publish, SendAnswer
 from quorate.errors import LimitExceeded, QuorateError
@@ -26,6 +26,7 @@ _Entries = dict[tuple[Kind, bytes], Entry]
 _Answer = Message | QuorateError | None
 _Request = tuple[Commit, float, object]
 
+ANSWER_SECONDS: Final[float]
 ARGUMENTS_BYTES_MAX: Final[int]
 COMMITS_MAX: Final[int]
 FLOOD_SHARE: Final[float]
@@ -34,6 +35,7 @@ KEPT_SECONDS: Final[float]
 KEY_BYTES_MAX: Final[int]
 LAST: Final[int]
 LATE_SECONDS: Final[float]
+MESSAGE_SECONDS: Final[float]
 MESSAGE_WAIT_SECONDS: Final[float]
 MUST_WAIT: Final[object]
 OVERHEAD_BYTES: Final[int]
@@ -254,22 +256,32 @@ class BaseKeyState:
     queue: list[Batch]
     transaction: BaseChanges | None
     map_readers: Any
+    releasing: set[bytes] | None
+    releases: int
+    unused_maps: dict[str, object] | None
     _version: int
+    _in_doubt: bool
+    _cache: _Entries | None
+    _loading: list[asyncio.Future[None]] | None
+    _preload: asyncio.Future[tuple[int, bytes]] | None
     def __init__(self, slot: Any, address: Address, shown: str, head: Head) -> None: ...
     def submit(self, changes: BaseChanges, *, merge: bool = False) -> Batch: ...
     def _enqueue(self, head: Head, entries: _Entries, is_deletion: bool) -> Batch: ...
+    def in_memory(self, kind: Kind, name: bytes, pending: bool = True) -> Entry | None: ...
     def _send(self) -> None: ...
+    def _take_preload(self) -> asyncio.Future[tuple[int, bytes]] | None: ...
 
 @disjoint_base
 class BaseClusterStore:
     _requests: deque[_Request]
-    _transactions: dict[asyncio.Future[None], int]
+    _transactions: int
     _loop: asyncio.AbstractEventLoop
     _is_flush_due: bool
     _is_busy: bool
     def __init__(self, core: Any) -> None: ...
     def commit(self, commit: Commit) -> asyncio.Future[int]: ...
     def _timeout(self) -> float: ...
+    def _flush_soon(self) -> None: ...
     def _next_group(self, operations_max: int) -> list[_Request]: ...
     def _encode(
         self,
@@ -290,13 +302,16 @@ class BaseStateView:
     eraser: tuple[Context | None] | None
     attempted_writes: int
     pending: Batch | None
+    reminding: bytes | None
+    read_item: tuple[tuple[str, str], bytes] | None
+    home: Any
     _memory: tuple[msgspec.Raw, ...]
     _read_as: Any
     _expected: Any
     _ended: asyncio.Event | None
     _changes: BaseChanges | None
     _owner: Context | None
-    def __init__(self, key: BaseKeyState, definition: Any, changes_class: type[BaseChanges]) -> None: ...
+    def __init__(self, key: BaseKeyState, definition: Any) -> None: ...
     def transaction(self) -> Any: ...
     def sees_pending(self) -> bool: ...
     def head(self) -> Head: ...
@@ -386,6 +401,22 @@ class BaseInvocation(Context):
     def _record(self, state: Any, changes: Any, result: bytes) -> _Awaitable[None] | None: ...
     def _clean_up(self, state: Any, has_failed: bool) -> _Awaitable[None] | None: ...
 
+@disjoint_base
+class BaseDelivery(BaseInvocation):
+    _pair: bytes
+    _sequence: int
+    _is_skipped: bool
+    _is_alone: bool
+    _last: Receipt
+    _turn_holders: int
+    _trials: Any
+    def __init__(
+        self, call: Call, method: BaseMethod, line: BaseLine, send: SendAnswer, arrived_at: float, trials: Any
+    ) -> None: ...
+    def _add_receipt(
+        self, key: BaseKeyState, changes: BaseChanges, sequence: int, is_skipped: bool, epoch: int, suspect: int
+    ) -> None: ...
+
 @final
 class InThisTask(Awaitable):
     def __init__(self, activation: BaseActivation, invocation: BaseInvocation) -> None: ...
@@ -417,6 +448,10 @@ class BaseActivation:
     _streams: dict[Any, None]
     _uncommitted: int
     _chain: tuple[str, ...]
+    _thread_waiter: Any
+    _flood: Any
+    _timer: asyncio.TimerHandle | None
+    _extensions: Any
     def __init__(self, facilities: Any, component: Any, state: BaseStateView) -> None: ...
     def receive(self, invocation: BaseInvocation) -> None: ...
     def wake(self) -> None: ...

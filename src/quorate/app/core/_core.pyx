@@ -13,6 +13,7 @@
     turns.pxi        the key is free
     tasks.pxi        the first step runs without a task of its own
     invocation.pxi   the life of the call: one state machine, from its start to its answer
+    messages.pxi     a message is recognized by its sequence number, and leaves a receipt
     values.pxi       its code reads the cached value, and its writes join the transaction
     results.pxi      a repeated call finds its first result
     commits.pxi      the changes make a new head, and wait for their commit
@@ -57,8 +58,9 @@ from quorate.app.model.clock import FOREVER_SECONDS, to_seconds
 from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.headers import current_headers
 from quorate.app.model.variable import current
+from quorate.app.state.messages import PAIR_BYTES, message_name
 from quorate.app.transport.failures import encode_error
-from quorate.app.transport.wire import Extra, decode_messages, encode_message
+from quorate.app.transport.wire import decode_messages, encode_message
 from quorate.errors import CallFailed, LimitExceeded, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
@@ -67,6 +69,7 @@ from quorate.store import commands
 cdef object RAW = msgspec.Raw
 cdef object FUTURE = asyncio.Future
 cdef object HEADERS = current_headers
+cdef Py_ssize_t PAIR_SIZE = PAIR_BYTES
 
 include "records.pxi"
 include "steps.pxi"
@@ -81,6 +84,7 @@ include "groups.pxi"
 include "values.pxi"
 include "results.pxi"
 include "invocation.pxi"
+include "messages.pxi"
 include "tasks.pxi"
 include "turns.pxi"
 include "dispatching.pxi"

@@ -3,6 +3,8 @@
 cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
+    CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
+    CACHED_BYTES_MAX = 1024  # each up to this size
 
 cdef object ENCODE = msgspec.msgpack.Encoder().encode
 cdef object REPLACE = msgspec.structs.replace
@@ -90,11 +92,23 @@ cdef class BaseChanges:
         if self.generations:
             self.fields["generations"] = (head.generations or {}) | self.generations
         if self.messages or self.delivered:
-            self._apply_messages(address, head)
+            self.apply_messages(address, head)
         if not self.fields:
             return head
         head = PyObject_Call(REPLACE, (head,), self.fields)
         return head if head.value or head.has_sweep else self._add_sweep(head)
+
+    cdef apply_messages(self, object address, Head head):
+        # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
+        # with this name, whose component was removed, and would take lower ones for duplicates.
+        sequence = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
+        series = self.fields.get("series", head.series)
+        for message in self.messages:
+            sequence += 1
+            name = message_name(address, message, sequence, series)
+            self.entries["message", name] = Entry("message", name, message.encode(), 0.0)  # due at once, by any clock
+        self.fields["sent"] = sequence
+        self.fields["unsent"] = head.unsent + len(self.messages) - self.delivered
 
 
 @cython.final
@@ -147,14 +161,49 @@ cdef class BaseKeyState:
     cdef public list queue
     cdef public BaseChanges transaction  # of the running idempotent call
     cdef public object map_readers
+    cdef public set releasing  # the pairs whose receipts a sweep is about to delete
+    cdef public int64_t releases  # how many receipts and results were deleted
+    cdef public dict unused_maps  # the maps that a sweep is about to forget; a write removes its map from them
     cdef public object _version
+    cdef public bint _in_doubt  # whether a commit with an unknown outcome may still take effect
+    cdef public dict _cache  # of the messages and receipts that this object has stored
+    cdef public list _loading  # set while a task loads the key: the futures of the other tasks that wait for that
+    cdef public object _preload  # the future of a load for which no task waits
     cdef object store
     cdef Window window
     cdef double sent_at
 
     def __init__(self, slot, address, shown, Head head not None):
         self.slot, self.address, self.shown, self.committed, self.latest = slot, address, shown, head, head
-        self.store, self.window, self.queue, self._version = slot.storage.store, slot.storage.window, [], 0
+        storage = slot.storage
+        self.store, self.window, self.queue, self._version = storage.store, storage.window, untracked_list(), 0
+
+    cdef bint preload(self, object on_end) except -1:
+        """Begin to load the key without a task, if the store allows that. Call a function when the load has ended."""
+        if not self.slot.can_preload or self._in_doubt or self._loading is not None or self._preload is not None:
+            return False
+        try:
+            loading = self.store.load(self.address)
+        except Exception:
+            return False  # the invocation tries again, and reports the error
+        self._preload = loading if type(loading) is FUTURE else asyncio.ensure_future(loading)
+        self._preload.add_done_callback(on_end)
+        self.sent_at = self.window.begin()
+        return True
+
+    cdef end_preload(self, object future):
+        if future is self._preload:  # otherwise a task has taken the load over
+            self._preload = None
+            self.window.end(self.sent_at)
+            if not future.cancelled() and future.exception() is None:
+                self._try_head(*future.result())
+
+    def _take_preload(self):
+        """Return the future of a load that is under way, or None. The caller has to await it."""
+        future, self._preload = self._preload, None
+        if future is not None:
+            self.window.end(self.sent_at)
+        return future
 
     def submit(self, BaseChanges changes not None, *, bint merge=False):
         """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
@@ -278,7 +327,35 @@ cdef class BaseKeyState:
             if self.queue:
                 self.send(True)
             if batch.entries:
-                self._note_stored(batch.entries)
+                self.note_stored(batch.entries)
             batch.finish(None)
         if not self.users:
             self._forget_if_unused()
+
+    cdef note_stored(self, dict entries):
+        """Remember messages and receipts, and report the entries that make or end work for a later time."""
+        cdef Entry entry
+        cdef bint is_timed = False
+        for name, entry in entries.items():
+            is_timed = is_timed or entry.due is not None or entry.kind == "reminder"
+            if entry.kind not in ("message", "received"):
+                continue
+            if self._cache is None:
+                self._cache = {}
+            self._cache.pop(name, None)
+            if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX:
+                self._cache[name] = entry
+                if len(self._cache) > CACHED_MAX:
+                    del self._cache[next(iter(self._cache))]
+        if is_timed:
+            self.slot.written(self.address.key, entries.values(), True)
+
+    cpdef Entry in_memory(self, kind, name, bint pending=True):
+        """Return an entry of the loaded key, or its pending deletion. None means that only the store can tell."""
+        cdef Batch batch
+        cdef tuple full_name = (kind, name)
+        if pending:
+            for batch in reversed(self.queue):
+                if (entry := batch.entries.get(full_name)) is not None:
+                    return entry
+        return None if self._cache is None else self._cache.get(full_name)

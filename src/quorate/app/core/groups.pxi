@@ -9,14 +9,14 @@ cdef class BaseClusterStore:
     """Collects commits into groups. A request is a tuple of a commit, its timeout, and its key or a future."""
 
     cdef readonly object _requests
-    cdef readonly dict _transactions  # in flight, with the number of commits in each
+    cdef public int _transactions  # in flight
     cdef public bint _is_flush_due
     cdef public bint _is_busy  # whether the last commits came together; if so, the next ones probably do too
     cdef readonly object _loop
     cdef object core
 
     def __init__(self, core):
-        self.core, self._loop, self._requests, self._transactions = core, asyncio.get_running_loop(), deque(), {}
+        self.core, self._loop, self._requests = core, asyncio.get_running_loop(), deque()
 
     def _timeout(self):
         return self.timeout()
@@ -41,10 +41,14 @@ cdef class BaseClusterStore:
         if self._is_flush_due:
             return
         if self._transactions or self._is_busy:
-            self._is_flush_due = True
-            self._loop.call_soon(self._flush)
+            self._flush_soon()
         else:  # a single commit does not wait for others
             self._flush()
+
+    cpdef _flush_soon(self):
+        if self._requests and not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
 
     def _next_group(self, Py_ssize_t operations_max):
         cdef dict group = {}
@@ -101,6 +105,6 @@ cdef class BaseClusterStore:
     def _refuse(self, request, error):
         waiter = request[2]
         if isinstance(waiter, BaseKeyState):
-            self._loop.call_soon(waiter._receive_error, error)  # the key may still be handing the commit over
+            self._loop.call_soon(waiter._receive_error, error)  # so that an error of one key does not stop the others
         elif not waiter.done():
             waiter.set_exception(error)

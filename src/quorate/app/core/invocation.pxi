@@ -24,7 +24,7 @@ cdef enum Stage:
     COMMITTING
     ENDED
 
-cdef object NO_EXTRA = Extra()
+cdef Extra NO_EXTRA = Extra()
 
 
 cdef class BaseInvocation(Context):
@@ -71,7 +71,7 @@ cdef class BaseInvocation(Context):
     # Of an incoming call.
     cdef readonly Call call
     cdef readonly CallId id
-    cdef readonly object extra
+    cdef readonly Extra extra
     cdef readonly BaseMethod method
     cdef public object send
     cdef public bint is_started  # whether the method has begun to run
@@ -98,7 +98,7 @@ cdef class BaseInvocation(Context):
         self.kind, self.name, self.limit, self.is_read = method.kind, method.name, method.timeout, method.is_read
         self.chain, self.timeout = call.chain, call.seconds
         self.start_by = arrived_at + self.timeout
-        extra = call.extra
+        cdef Extra extra = call.extra
         if extra is not None:
             self.headers = extra.headers
         key = call.idempotency_key

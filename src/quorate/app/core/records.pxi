@@ -9,11 +9,12 @@ cdef extern from *:
     #include <structmember.h>
     typedef struct { PyObject_HEAD PyObject *slots[]; } Record;
     typedef Record AddressRecord, CallRecord, CallIdRecord, ClaimRecord, CommitRecord, EntryRecord, HeadRecord;
-    typedef Record ReplyRecord, ResultRecord;
+    typedef Record ExtraRecord, ReceiptRecord, ReplyRecord, ResultRecord;
     static uint8_t ADDRESS[32], CALL[32], CALL_ID[32], CLAIM[32], COMMIT[32], ENTRY[32], HEAD[32], REPLY[32], RESULT[32];
+    static uint8_t EXTRA[32], RECEIPT[32];
     #define slot_position(member) ((((PyMemberDescrObject *)(member))->d_member->offset - sizeof(Record)) / sizeof(void *))
     """
-    uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, HEAD, REPLY, RESULT
+    uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, EXTRA, HEAD, RECEIPT, REPLY, RESULT
     uint8_t slot_position(object member)
 
     ctypedef class quorate.app.state.store.Address [object AddressRecord, check_size ignore]:
@@ -41,12 +42,22 @@ cdef extern from *:
     ctypedef class quorate.app.state.store.Entry [object EntryRecord, check_size ignore]:
         cdef object kind "slots[ENTRY[0]]", name "slots[ENTRY[1]]", value "slots[ENTRY[2]]", due "slots[ENTRY[3]]"
 
+    ctypedef class quorate.app.transport.wire.Extra [object ExtraRecord, check_size ignore]:
+        cdef object headers "slots[EXTRA[0]]", retention "slots[EXTRA[1]]", digest "slots[EXTRA[2]]"
+        cdef object message "slots[EXTRA[3]]", skip "slots[EXTRA[4]]", after "slots[EXTRA[5]]"
+        cdef object inherited "slots[EXTRA[6]]", still_open "slots[EXTRA[7]]", is_for_message "slots[EXTRA[8]]"
+        cdef object request_digest "slots[EXTRA[9]]", sender "slots[EXTRA[10]]"
+
     ctypedef class quorate.app.state.head.Head [object HeadRecord, check_size ignore]:
         cdef object schema "slots[HEAD[0]]", value "slots[HEAD[1]]", results "slots[HEAD[2]]"
         cdef object has_sweep "slots[HEAD[3]]", has_bundle "slots[HEAD[4]]", spilled_until "slots[HEAD[5]]"
         cdef object generations "slots[HEAD[6]]", sent "slots[HEAD[7]]", unsent "slots[HEAD[8]]"
         cdef object incarnation "slots[HEAD[9]]", is_erasing "slots[HEAD[10]]", series "slots[HEAD[11]]"
         cdef object written_by "slots[HEAD[12]]", indexed "slots[HEAD[13]]"
+
+    ctypedef class quorate.app.state.messages.Receipt [object ReceiptRecord, check_size ignore]:
+        cdef object sequence "slots[RECEIPT[0]]", is_skipped "slots[RECEIPT[1]]", epoch "slots[RECEIPT[2]]"
+        cdef object suspect "slots[RECEIPT[3]]", sender "slots[RECEIPT[4]]"
 
     ctypedef class quorate.app.transport.wire.Reply [object ReplyRecord, check_size ignore]:
         cdef object id "slots[REPLY[0]]", value "slots[REPLY[1]]", is_open "slots[REPLY[2]]"
@@ -71,6 +82,8 @@ find_slots(CallId, CALL_ID)
 find_slots(Claim, CLAIM)
 find_slots(Commit, COMMIT)
 find_slots(Entry, ENTRY)
+find_slots(Extra, EXTRA)
 find_slots(Head, HEAD)
+find_slots(Receipt, RECEIPT)
 find_slots(Reply, REPLY)
 find_slots(Result, RESULT)

@@ -27,6 +27,7 @@ cdef extern from *:
         PYGEN_NEXT
     ctypedef PySendResult (*sendfunc)(object, object, PyObject **) except PYGEN_ERROR
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
+    void PyObject_GC_UnTrack(void *object)
     bint PyCoro_CheckExact(object value)
     bint PyCFunction_Check(object value)
     PyObject *PyCFunction_GET_SELF(object function)
@@ -40,6 +41,16 @@ cdef double read_clock() except? -1:
     """Return ``time.monotonic()``. A test may have replaced that function, and the event loop follows it."""
     clock = TIME["monotonic"]
     return monotonic() if PyCFunction_Check(clock) else clock()
+
+
+cdef list untracked_list():
+    """Return a list that the garbage collector skips, for each of many objects that are mostly idle.
+
+    The collector takes its items for alive. So it has to be empty when its owner is dropped, or a cycle stays.
+    """
+    cdef list empty = []
+    PyObject_GC_UnTrack(<void *>empty)
+    return empty
 
 
 cdef class Steps:

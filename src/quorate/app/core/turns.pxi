@@ -10,6 +10,7 @@ cdef enum:
 cdef double FLOOD_PART = 0.2  # during a flood, a call may wait for this part of its time
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
 cdef double MESSAGE_CREDIT_SECONDS = 0.1  # and may save up this much
+cdef double PRELOAD_SECONDS = 0.02  # after this wait for its head, a call starts, so that its deadline is watched
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
 QUEUE_MAX, COMMITS_MAX, FLOOD_SHARE = QUEUE_SIZE_MAX, BATCHES_MAX, FLOOD_PART
@@ -34,6 +35,10 @@ cdef class BaseActivation:
     cdef readonly dict _streams
     cdef readonly int _uncommitted  # how many answers wait for a commit
     cdef readonly tuple _chain
+    cdef public object _thread_waiter  # the last invocation for which a thread of this component may be waiting
+    cdef public object _flood, _timer
+    cdef readonly object _extensions
+    cdef bint is_preloading
     cdef double message_debt
     cdef object runtime, loop
     cdef Starter starter
@@ -44,11 +49,11 @@ cdef class BaseActivation:
     def __init__(self, facilities, component, BaseStateView state not None):
         self.facilities, self.component, self.state = facilities, component, state
         self.runtime, self.deadlines, self.used = facilities.runtime, facilities.deadlines, facilities.used
-        self.loop, self.starter = facilities.tasks.loop, facilities.tasks.starter
-        self.middleware = state.definition.extensions.middleware
+        self.starter, self._extensions = facilities.tasks.starter, state.definition.extensions
+        self.loop, self.middleware = self.starter.loop, self._extensions.middleware
         self._chain = (state.key.shown,)
         self.used_at, self._review_at = read_clock(), INFINITY
-        self.waiting, self._running, self._streams = [], [], {}
+        self.waiting, self._running, self._streams = untracked_list(), untracked_list(), {}
         if self.used is not None:
             self.used[self] = None
 
@@ -68,7 +73,9 @@ cdef class BaseActivation:
             and not (self._running or self.waiting or self.messages or invocation.is_late or line.must_wait())
             and self.may_start(invocation)
         )
-        if is_prompt and eager:
+        if is_prompt and invocation.is_transaction and not self.state.key.is_loaded and self.state.is_stored:
+            self.preload()
+        if is_prompt and eager and not self.is_preloading:
             return self.start(invocation)
         cdef list queue = self.waiting
         invocation.is_prompt, invocation.busy_seconds = is_prompt, 0.0
@@ -89,12 +96,27 @@ cdef class BaseActivation:
         elif len(queue) == 1:
             self.wake_up()
 
+    cdef preload(self):
+        """Let the invocations wait for the head of the key, because one that starts without it needs a task."""
+        self.is_preloading = self.state.key.preload(self._end_preload)
+        if self.is_preloading:
+            self.deadlines.add(read_clock() + PRELOAD_SECONDS, BaseActivation._stop_waiting, self)
+
+    def _end_preload(self, future):
+        self.state.key.end_preload(future)
+        self.deadlines.remove(self)
+        self._stop_waiting()
+
+    def _stop_waiting(self):
+        self.is_preloading = False
+        self._start_waiting()
+
     def wake(self):
         """Go on with whatever has waited for the key."""
         self.wake_up()
 
     cdef wake_up(self):
-        if (self.waiting or self.messages) and self.is_open:
+        if (self.waiting or self.messages) and self.is_open and not self.is_preloading:
             self.loop.call_soon(self._start_waiting)
         if self._idle is not None:
             self._idle.set()
@@ -143,6 +165,8 @@ cdef class BaseActivation:
 
     cdef bint may_start(self, BaseInvocation invocation) except -1:
         """Return whether the running invocations and the pending commits allow this one to start."""
+        if self.is_preloading:
+            return False
         if invocation.is_stream:
             return True
         if self._running and not (invocation.is_read and (<BaseInvocation>self._running[0]).is_read):

@@ -15,6 +15,9 @@ cdef class BaseStateView:
     cdef public object refusal  # why this instance may not write any more
     cdef public object eraser  # a tuple of the context that has erased the key; another could write the state back
     cdef public int64_t attempted_writes  # since the transaction began; one that raised counts as dropped
+    cdef public bytes reminding  # the reminder that is being delivered, unless its handler has replaced or deleted it
+    cdef public tuple read_item  # the map, the key and the bytes of the item that was read last
+    cdef public object home  # the activation, or None; its method fail() has the instance replaced
     cdef public tuple _memory  # the value of a component with state="memory"
     cdef public object _read_as  # the type as which the value was read; False once this instance has replaced it
     cdef public object _ended  # an event for the end of the transaction
@@ -28,9 +31,10 @@ cdef class BaseStateView:
     cdef int64_t failures
     cdef bint is_stored, is_pipelined
 
-    def __init__(self, BaseKeyState key not None, definition, changes_class):
-        self.key, self.definition, self.changes_class, self.cls = key, definition, changes_class, definition.cls
-        self.checks, self.observers = definition.extensions.checks, definition.extensions.observers
+    def __init__(self, BaseKeyState key not None, definition):
+        extensions = definition.extensions
+        self.key, self.definition, self.changes_class, self.cls = key, definition, self._changes_class, definition.cls
+        self.checks, self.observers = extensions.checks, extensions.observers
         self.is_stored, self.is_pipelined = definition.state == "store", definition.pipeline
         self._memory, self._expected, self.clock = (), ANY, key.slot.storage.clock
 

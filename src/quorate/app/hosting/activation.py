@@ -40,7 +40,9 @@ CANCEL_SECONDS: Final = 1.0
 class Activation(KeyQueue):
     """An active key. ``on_failure`` is called if the key needs a new instance."""
 
-    __slots__ = ("__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "owned")
+    __slots__ = (
+        "__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "number", "owned",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -49,11 +51,16 @@ class Activation(KeyQueue):
         key: bytes,
         component: Component[Any],
         on_failure: Callable[[Activation], None],
+        number: int,
     ) -> None:
-        super().__init__(facilities, component, StateView(owned.open(key), owned.definition, self._fail))
-        component.epoch, component.state, component._activation = owned.epoch, self.state, self
+        state = StateView(owned.state.open(key, owned.describe(key)), owned.definition)
+        KeyQueue.__init__(self, facilities, component, state)
+        state.home = self
+        component.epoch, component.state, component._activation = owned.epoch, state, self
         self.owned = owned
         self.key = key
+        self.number = number
+        """Tells the activations of one worker apart."""
         self.ending: asyncio.Future[None] | None = None
         self._on_failure = on_failure
         self.activating: asyncio.Task[None] | None = None
@@ -80,7 +87,7 @@ class Activation(KeyQueue):
             turn.callback(self.facilities.deadlines.remove, turn)
             self.facilities.deadlines.add(time.monotonic() + TURN_SECONDS, contextlib.ExitStack.close, turn)
             if not (self.has_waiting or self.owned.definition.is_always_active):
-                self._fail()  # its calls were refused meanwhile
+                self.fail()  # its calls were refused meanwhile
             if self.ending is None:
                 hook = Work("hook", "__init__", ACTIVATE_SECONDS, self._initialize)
                 await self.run_now(hook)
@@ -119,9 +126,10 @@ class Activation(KeyQueue):
                     self.waiting.append(invocation)
                 else:
                     invocation.fail(error)
-            self._fail()
+            self.fail()
 
-    def _fail(self) -> None:
+    def fail(self) -> None:
+        """Have the instance replaced."""
         if self.ending is None:
             self._on_failure(self)
 

@@ -32,7 +32,7 @@ async def serve_erasing(host: Host, owned: OwnedSlot, request: Erase | Release, 
                     f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
                     "`quorate app runs` first"
                 )
-            await StateView(state, owned.definition, lambda: None).erase()
+            await StateView(state, owned.definition).erase()
         host.facilities.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 

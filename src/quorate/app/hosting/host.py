@@ -16,7 +16,6 @@ import itertools
 import logging
 import math
 import time
-import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias, final
 
@@ -64,7 +63,8 @@ RESTART_SECONDS: Final = 1.0
 """Pause before a failed singleton or daemon is activated again."""
 HEALTH_SECONDS: Final = 5.0
 
-IdleCheck: TypeAlias = tuple[float, int, "weakref.ref[Activation]"]
+IdleCheck: TypeAlias = tuple[float, int, SlotId, bytes]
+"""When to look at an activation, and its number, slot and key. The garbage collector skips tuples of such values."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -105,7 +105,7 @@ class Host(BaseHost):
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
         self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
         self.courier: Final = Courier(facilities, watcher, storage.window, self.outbox, self._remind)
-        self.trials: Final = Trials(self.is_alive)
+        self.trials: Final = Trials(self.is_alive, facilities.deadlines)
         self._table = watcher.table
         self._storage = storage
         self._caller = caller
@@ -139,7 +139,7 @@ class Host(BaseHost):
         line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
         if call.extra.message == STEP:
             return StepCall(call, method, line, answer, arrived_at, self.trials, self._table)
-        return Delivery(call, method, line, answer, arrived_at, self.trials, self.facilities.deadlines)
+        return Delivery(call, method, line, answer, arrived_at, self.trials)
 
     def is_crowded(self, call: Call) -> bool:
         """Return whether many invocations of a call's key wait for the next pass of the event loop."""
@@ -166,13 +166,14 @@ class Host(BaseHost):
     def _activate_for(self, owned: OwnedSlot, incoming: Incoming) -> Activation:
         if owned.is_adopted:
             raise self.moved_error(incoming)
-        self._check_line(owned, incoming)
+        if incoming.line.pace:
+            self._check_line(owned, incoming)
         return self._activate(owned, incoming.call.key)
 
     def _check_line(self, owned: OwnedSlot, incoming: Incoming) -> None:
         """Refuse a call that cannot start in time, before any work is spent on activating its key."""
         line, timeout = incoming.line, incoming.timeout
-        if line.pace and timeout:
+        if timeout:
             now = time.monotonic()
             seconds = timeout * FLOOD_SHARE if line.flood.limits(now, timeout) else timeout
             if now + line.expected_wait(0) > incoming.arrived_at + seconds:
@@ -297,18 +298,25 @@ class Host(BaseHost):
                 f"{name}: the key {key!r} cannot be decoded: {error}; the caller declares another key type"
             ) from None
         self._provide(definition, component)
-        activation = Activation(self.facilities, owned, key, component, self._on_activation_failed)
+        activation = Activation(self.facilities, owned, key, component, self._on_activation_failed, next(self._order))
         activation.begin(self._activation_limits[name], self._ending.get((owned.slot_id, key)))
         owned.activations[key] = activation
         self.active[name] += 1
         if not definition.is_always_active:
             due = activation.used_at + definition.passivate
             checks = self._idle_checks[name]
-            heapq.heappush(checks, (due, next(self._order), weakref.ref(activation)))
+            heapq.heappush(checks, (due, activation.number, owned.slot_id, key))
             if len(checks) > 2 * self.active[name] + EVICT_TRIES:  # most belong to instances that were replaced
-                checks[:] = [check for check in checks if (other := check[2]()) is not None and not other.ending]
+                checks[:] = [check for check in checks if self._find_active(check) is not None]
                 heapq.heapify(checks)
         return activation
+
+    def _find_active(self, check: IdleCheck) -> Activation | None:
+        """Return the activation of a check, unless it is ending or has ended."""
+        _, number, slot_id, key = check
+        owned = self.owned.get(slot_id)
+        activation = None if owned is None else owned.activations.get(key)
+        return None if activation is None or activation.number != number or activation.ending else activation
 
     def _deactivate(self, activation: Activation, reason: str, deadline: float | None = None) -> None:
         """End an activation, unless it is ending. Calls that arrive in the meantime go to the next one."""
@@ -371,13 +379,12 @@ class Host(BaseHost):
             for name, checks in self._idle_checks.items():
                 idle_seconds = self._definitions[name].passivate
                 while checks and checks[0][0] <= now:
-                    _, order, reference = heapq.heappop(checks)
-                    activation = reference()
-                    if activation is None or activation.ending:
+                    check = heapq.heappop(checks)
+                    if (activation := self._find_active(check)) is None:
                         continue
                     if activation.is_busy or activation.used_at + idle_seconds > now:
                         due = max(activation.used_at + idle_seconds, now + SWEEP_SECONDS)
-                        heapq.heappush(checks, (due, order, reference))
+                        heapq.heappush(checks, (due, *check[1:]))
                     else:
                         self._deactivate(activation, "idle")
 
@@ -388,8 +395,7 @@ class Host(BaseHost):
         is_evicted = False
         while checks and len(busy) < EVICT_TRIES and not is_evicted:
             check = heapq.heappop(checks)
-            activation = check[2]()
-            if activation is None or activation.ending:
+            if (activation := self._find_active(check)) is None:
                 continue
             if activation.is_busy:
                 busy.append(check)

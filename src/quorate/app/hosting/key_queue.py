@@ -6,7 +6,6 @@ in time does not start: it is checked when it arrives, by a timer while it waits
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from typing import Any, Final
@@ -18,6 +17,7 @@ from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.invocation import Invocation
 from quorate.app.model.component import Component
 from quorate.app.model.context import MAYBE
+from quorate.app.model.extensions import Extensions
 from quorate.app.state.view import StateView
 from quorate.errors import CallCycle, Overloaded, RequestTimeout
 
@@ -36,7 +36,7 @@ LONG_QUEUE: Final = 8
 class KeyQueue(BaseActivation):
     """The invocations that wait for one instance."""
 
-    __slots__ = ("_extensions", "_flood", "_thread_waiter", "_timer")
+    __slots__ = ()
 
     facilities: Facilities
     component: Component[Any]
@@ -46,14 +46,9 @@ class KeyQueue(BaseActivation):
     _running: list[Invocation]
     _streams: dict[Invocation, None]
     _line: Line | None
-
-    def __init__(self, facilities: Facilities, component: Component[Any], state: StateView) -> None:
-        super().__init__(facilities, component, state)
-        self._thread_waiter: Invocation | None = None
-        """The last invocation for which a thread of this component may be waiting."""
-        self._flood: Flood | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._extensions = state.definition.extensions
+    _thread_waiter: Invocation | None
+    _flood: Flood | None
+    _extensions: Extensions
 
     def __repr__(self) -> str:
         return self._chain[0]

@@ -155,7 +155,7 @@ class Maintenance:
                 value = () if request.value is None else (msgspec.Raw(request.value),)
                 await state.commit(Changes(schema=schema if request.schema is None else request.schema, value=value))
             else:
-                items = StateView(state, owned.definition, lambda: None).map(request.map, msgspec.Raw)
+                items = StateView(state, owned.definition).map(request.map, msgspec.Raw)
                 if request.item is None:
                     await items.clear()
                 elif request.value is None:
@@ -200,7 +200,7 @@ async def _check_unchanged(state: KeyState, definition: Definition, request: Wri
     if request.map is None or request.item is None:
         stored = next(iter(state.latest.value), None)
     else:
-        stored = await StateView(state, definition, lambda: None).map(request.map, msgspec.Raw).get(request.item)
+        stored = await StateView(state, definition).map(request.map, msgspec.Raw).get(request.item)
     if digest_of(stored) != request.digest:
         raise Rejected(
             f"a call or on_deactivate() has just changed the state of {state.shown}, so nothing was written: read it "

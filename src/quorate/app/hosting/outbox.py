@@ -19,8 +19,8 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.reference import target_of
+from quorate.app.core._core import MESSAGE_SECONDS
 from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
-from quorate.app.hosting.delivery import MESSAGE_SECONDS
 from quorate.app.hosting.problems import Problems
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry, backoff

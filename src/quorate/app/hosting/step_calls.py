@@ -13,8 +13,8 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS
 from quorate.app.hosting.capacity import Line
-from quorate.app.hosting.delivery import ANSWER_SECONDS, MESSAGE_SECONDS
 from quorate.app.hosting.incoming import Incoming
 from quorate.app.hosting.invocation import Refused
 from quorate.app.hosting.reminders import begin_trial

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Literal, TypeAlias, final
 
+from quorate.app.core._core import Deadlines
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, Overloaded
 
@@ -48,8 +49,10 @@ def worker_lost(subject: str) -> CallFailed:
 class Trials:
     """Lets the suspects of one worker run one at a time. ``is_alive`` says whether the worker still has its session."""
 
-    def __init__(self, is_alive: Callable[[], bool]) -> None:
+    def __init__(self, is_alive: Callable[[], bool], deadlines: Deadlines) -> None:
         self.is_alive: Final = is_alive
+        self.deadlines: Final = deadlines
+        """Those of running invocations. The time that a suspect waits here does not count against its limit."""
         self._turn = asyncio.Lock()
 
     async def enter(self) -> None:

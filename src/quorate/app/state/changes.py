@@ -8,8 +8,7 @@ import msgspec
 
 from quorate.app.core._core import BaseChanges
 from quorate.app.state.head import Head
-from quorate.app.state.messages import message_name
-from quorate.app.state.store import Address, Entry, Kind
+from quorate.app.state.store import Entry, Kind
 
 __all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Changes", "Entries"]
 
@@ -54,17 +53,6 @@ class Changes(BaseChanges):
         return msgspec.structs.replace(
             head, generations=None, incarnation=self.incarnation, is_erasing=True, has_bundle=True
         )
-
-    def _apply_messages(self, address: Address, head: Head) -> None:
-        fields = self.fields
-        # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
-        # with this name, whose component was removed, and would take lower ones for duplicates.
-        last = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
-        for sequence, message in enumerate(self.messages, last + 1):
-            name = message_name(address, message, sequence, fields.get("series", head.series))
-            self.add(Entry("message", name, message.encode(), 0.0))  # due at once, by any owner's clock
-        fields["sent"] = last + len(self.messages)
-        fields["unsent"] = head.unsent + len(self.messages) - self.delivered
 
     def _add_sweep(self, head: Head) -> Head:
         """Add a sweep for the results in a head without a value, because no later call may come to drop them."""

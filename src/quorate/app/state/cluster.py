@@ -35,6 +35,8 @@ from quorate.app.state.reserve import commit_with_reserve, warn_full
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
+from quorate.engine._engine import Cork
+from quorate.engine.shutdown import is_over
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -76,6 +78,7 @@ class ClusterStore(BaseClusterStore):
     def __init__(self, client: Client) -> None:
         super().__init__(client._core)
         self._client = client
+        self._cork = Cork()
         self._commits_in_flight = 0
         self._linger: asyncio.TimerHandle | None = None
         self._operations_max = client.capabilities.transaction_operations
@@ -87,10 +90,28 @@ class ClusterStore(BaseClusterStore):
 
     # Reading
 
-    async def load(self, address: Address) -> tuple[int, bytes]:
-        """See :class:`StateStore`."""
-        row = await self._client.get(_head_row(address), timeout=self._timeout())
-        return (0, b"") if row is None else (row.mod_revision, row.value)
+    def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:  # type: ignore[override]
+        """See :class:`StateStore`. The loads of one pass of the event loop wake the client's engine once."""
+        future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
+        self._cork.begin()
+        try:
+            self._client._runner.launch(self._load(address, future))
+        finally:
+            if self._cork.end():
+                self._loop.call_soon(self._cork.flush)
+        return future
+
+    def _load(self, address: Address, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
+        core = self._client._core
+        name = _head_folder(core.prefix, address.component) + address.key
+        try:
+            row = yield from core.backend.get(name, False, self._timeout())
+        except Exception as error:
+            if not (future.done() or is_over()):
+                future.set_exception(error)
+        else:
+            if not future.done():
+                future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
         """See :class:`StateStore`."""
@@ -224,7 +245,7 @@ class ClusterStore(BaseClusterStore):
         self._is_flush_due = False
         if self._requests:
             self._is_busy = len(self._requests) > 1
-        while self._requests and len(self._transactions) < TRANSACTIONS_MAX:
+        while self._requests and self._transactions < TRANSACTIONS_MAX:
             if len(self._requests) < FULL_COMMITS and self._commits_in_flight >= BUSY_COMMITS:
                 self._linger = self._linger or self._loop.call_later(LINGER_SECONDS, self._end_linger)
                 return
@@ -235,35 +256,40 @@ class ClusterStore(BaseClusterStore):
 
     def _end_linger(self) -> None:
         self._linger = None
-        if self._requests and len(self._transactions) < TRANSACTIONS_MAX:
+        if self._requests and self._transactions < TRANSACTIONS_MAX:
             self._start(self._next_group(self._operations_max))
         self._flush()
 
     def _start(self, group: list[_Request]) -> None:
-        transaction = self._client._runner.start(self._write(group))
-        self._transactions[transaction] = len(group)
+        self._transactions += 1
         self._commits_in_flight += len(group)
-        transaction.add_done_callback(self._ended)
-
-    def _ended(self, transaction: asyncio.Future[None]) -> None:
-        self._commits_in_flight -= self._transactions.pop(transaction)
-        self._flush()
+        self._client._runner.launch(self._write(group))
 
     def _write(self, group: list[_Request]) -> Flow[None]:
         try:
             revision = yield from self._transact(group)
         except Exception as error:
-            if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
-                for request in group:
-                    self._start([request])
-                return
+            self._loop.call_soon(self._fail, group, error)  # a key may still be handing its commit over
+        else:
+            self._acknowledge(group, revision)
+            self._ended(group)
+
+    def _fail(self, group: list[_Request], error: Exception) -> None:
+        if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
+            for request in group:
+                self._start([request])
+        else:
             failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
             if isinstance(error, InvalidArgument):  # too many operations, or too long a row
                 failure = LimitExceeded(str(error))
             for request in group:
                 self._refuse(request, copy.copy(failure))  # callers add their key to the message
-            return
-        self._acknowledge(group, revision)
+        self._ended(group)
+
+    def _ended(self, group: list[_Request]) -> None:
+        self._transactions -= 1
+        self._commits_in_flight -= len(group)
+        self._flush_soon()
 
     def _transact(self, group: list[_Request]) -> Flow[int]:
         core = self._client._core

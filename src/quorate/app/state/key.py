@@ -8,6 +8,7 @@ can leave it half handled. ``core/commits.pxi`` queues and sends the commits.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import secrets
 import weakref
@@ -20,7 +21,7 @@ import msgspec
 from quorate.app.core._core import BaseKeyState, Batch, TooLarge, Window, encode_head
 from quorate.app.model.clock import Clock
 from quorate.app.model.slots import SlotId
-from quorate.app.state.changes import BUNDLE, Changes, Entries
+from quorate.app.state.changes import BUNDLE, Changes
 from quorate.app.state.expiry import note_write
 from quorate.app.state.formats import Formats
 from quorate.app.state.head import EMPTY, Head, Result, decode_head
@@ -43,9 +44,6 @@ __all__ = ["KeyState", "MapReader", "SlotState", "Storage"]
 SETTLED_SECONDS: Final = 600.0
 """How long an otherwise empty head stays to refuse a late commit."""
 RECHECK_SECONDS: Final = 0.1
-CACHED_MAX: Final = 64
-CACHED_BYTES_MAX: Final = 1024
-"""A key remembers this many of the messages and receipts that it wrote, each up to this size."""
 PAGE_ENTRIES: Final = 100
 
 T = TypeVar("T")
@@ -99,7 +97,9 @@ class SlotState:
     ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
     """
 
-    __slots__ = ("_is_taken", "epoch", "expire", "indexer", "is_tidy", "keys", "slot_id", "storage", "written")
+    __slots__ = (
+        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_tidy", "keys", "slot_id", "storage", "written",
+    )  # fmt: skip
 
     def __init__(
         self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None]
@@ -113,6 +113,8 @@ class SlotState:
         self.is_tidy = False
         """Whether no key has been changed since the janitor's last round."""
         self.keys: dict[bytes, KeyState] = {}
+        self.can_preload = False
+        """Whether a key can be loaded without a task: the slot is taken, and the store returns futures."""
         self._is_taken = False
         storage.note_untidy(slot_id[0])
 
@@ -121,12 +123,13 @@ class SlotState:
         if not self._is_taken:
             await self.storage.store.take(self.slot_id, self.epoch)
             self._is_taken = True
+            self.can_preload = not inspect.iscoroutinefunction(self.storage.store.load)
 
     def open(self, key: bytes, shown: str) -> KeyState:
         """Return the state of a key. The caller must close it."""
         state = self.keys.get(key)
         if state is None:
-            state = self.keys[key] = KeyState(self, key, shown)
+            state = self.keys[key] = KeyState(self, Address(*self.slot_id, key), shown, EMPTY)
         state.users += 1
         return state
 
@@ -145,21 +148,10 @@ class MapReader:
 class KeyState(BaseKeyState):
     """The state of one key. Its activation shares it with the outbox and with sweeps, which need no activation."""
 
-    __slots__ = ("_cache", "_in_doubt", "_loading", "releases", "releasing", "unused_maps")
+    __slots__ = ()
 
     slot: SlotState
     map_readers: weakref.WeakSet[MapReader] | None
-
-    def __init__(self, slot: SlotState, key: bytes, shown: str) -> None:
-        super().__init__(slot, Address(*slot.slot_id, key), shown, EMPTY)
-        self.releasing: set[bytes] | None = None
-        self.releases = 0
-        """The pairs whose receipts a sweep is about to delete, and how many receipts and results were deleted."""
-        self.unused_maps: dict[str, object] | None = None
-        """The maps that a sweep is about to forget. A write removes its map from them."""
-        self._in_doubt = False
-        self._loading: asyncio.Lock | None = None
-        self._cache: Entries | None = None
 
     def close(self) -> None:
         """Release one reference to the state."""
@@ -175,11 +167,19 @@ class KeyState(BaseKeyState):
     async def load(self) -> None:
         """Read the head, unless it is known."""
         while not self.is_loaded:
-            loading = self._loading = self._loading or asyncio.Lock()
-            async with loading:
-                if self._loading is loading:
-                    await self.slot.storage.read(self._load())
-                    self.is_loaded, self._loading = True, None
+            if self._loading is not None:
+                self._loading.append(turn := asyncio.get_running_loop().create_future())
+                await turn
+                continue
+            self._loading = []
+            try:
+                await self.slot.storage.read(self._load())
+                self.is_loaded = True
+            finally:
+                waiting, self._loading = self._loading, None
+                for turn in waiting:
+                    if not turn.done():
+                        turn.set_result(None)
 
     async def _load(self) -> None:
         await self.slot.take()
@@ -188,7 +188,17 @@ class KeyState(BaseKeyState):
             await self._settle()
 
     async def _read_head(self) -> None:
-        self._version, data = await self.slot.storage.store.load(self.address)
+        self._set_head(*await (self._take_preload() or self.slot.storage.store.load(self.address)))
+
+    def _try_head(self, version: int, data: bytes) -> None:
+        """Use the result of a preload. If it cannot be read, the next :meth:`load` reports that."""
+        try:
+            self._set_head(version, data)
+        except InvalidArgument:
+            return
+        self.is_loaded = True
+
+    def _set_head(self, version: int, data: bytes) -> None:
         try:
             self.committed = self.latest = decode_head(data)
         except msgspec.DecodeError as error:
@@ -196,7 +206,7 @@ class KeyState(BaseKeyState):
                 f"the stored state of {self.shown} cannot be read: {error}. A later version of Quorate or another "
                 "program has written it: upgrade this worker, or restore a backup"
             ) from None
-        self.size = len(data)
+        self._version, self.size = version, len(data)
 
     async def _settle(self) -> None:
         """Give the head a new version, so that a commit with an unknown outcome cannot take effect later."""
@@ -224,17 +234,9 @@ class KeyState(BaseKeyState):
         await self.load()
         if kind == "failed" and self.latest.is_erasing:
             return None
-        if (entry := self.in_memory(kind, name, pending=pending)) is not None:
+        if (entry := self.in_memory(kind, name, pending)) is not None:
             return None if entry.value is None else entry
         return await self.slot.storage.read(self.slot.storage.store.get(self.address, kind, name))
-
-    def in_memory(self, kind: Kind, name: bytes, *, pending: bool = True) -> Entry | None:
-        """Return an entry of the loaded key, or its pending deletion. None means that only the store can tell."""
-        if pending and self.queue:
-            for batch in reversed(self.queue):
-                if (entry := batch.entries.get((kind, name))) is not None:
-                    return entry
-        return self._cache.get((kind, name)) if self._cache else None
 
     async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """Return committed entries; see :meth:`StateStore.scan`."""
@@ -324,17 +326,6 @@ class KeyState(BaseKeyState):
     def _tell_readers(self, batch: Batch) -> None:
         for reader in self.map_readers or ():
             reader.is_cleared |= ("sweep", reader.generation) in batch.entries
-
-    def _note_stored(self, entries: Entries) -> None:
-        for name, entry in entries.items():
-            if entry.kind in ("message", "received"):
-                cache = self._cache = self._cache or {}
-                cache.pop(name, None)
-                if entry.value is not None and len(entry.value) <= CACHED_BYTES_MAX:
-                    cache[name] = entry
-                    if len(cache) > CACHED_MAX:
-                        del cache[next(iter(cache))]
-        self.slot.written(self.address.key, entries.values(), True)
 
     def _fail(self, batch: Batch, cause: BaseException) -> None:
         size, size_max = batch.size + len(batch.data or b""), self.slot.storage.store.value_max

@@ -23,7 +23,7 @@ from quorate.app.state.store import Address, Entry
 from quorate.client.keys import prefix_end
 from quorate.errors import Unsupported
 
-__all__ = ["SWEEP_RECEIPT", "add_receipt", "is_in_outbox", "release", "release_unnamed", "sweep_of"]
+__all__ = ["SWEEP_RECEIPT", "is_in_outbox", "release", "release_unnamed", "sweep_of"]
 
 SWEEP_RECEIPT: Final = b"|"
 """The prefix of the name of a receipt's sweep. No map's sweep begins with it."""
@@ -32,13 +32,6 @@ RELEASE_SECONDS = 300.0
 shorten it."""
 WAITING_SECONDS: Final = 6 * 3600.0
 """The pause between checks while the release depends on an operator."""
-
-
-def add_receipt(state: KeyState, changes: Changes, pair: bytes, receipt: Receipt) -> None:
-    """Add a receipt to changes that are submitted at once, and keep a sweep that is under way from deleting it."""
-    if state.releasing:
-        state.releasing.discard(pair)
-    changes.add(Entry("received", pair, receipt.encode()))
 
 
 def sweep_of(state: KeyState, pair: bytes) -> Entry:

@@ -13,7 +13,7 @@ nevertheless, because programs and libraries ask ``inspect`` whether they have t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any, Final, TypeVar, final
 
 import msgspec
@@ -47,20 +47,14 @@ HANDLER_OUTBOX_MAX: Final = 100_000
 
 @final
 class StateView(BaseStateView, State):
-    """The ``self.state`` of one instance. ``on_stale`` is called when the instance has to be replaced."""
+    """The ``self.state`` of one instance."""
 
-    __slots__ = ("_on_stale", "read_item", "reminding")
+    __slots__ = ()
+
+    _changes_class = Changes
 
     key: KeyState
     definition: Definition
-
-    def __init__(self, key: KeyState, definition: Definition, on_stale: Callable[[], None]) -> None:
-        super().__init__(key, definition, Changes)
-        self.reminding: bytes | None = None
-        """The reminder that is being delivered, unless its handler has replaced or deleted it."""
-        self.read_item: tuple[tuple[str, str], bytes] | None = None
-        """The map, the key and the bytes of the item that was read last."""
-        self._on_stale = on_stale
 
     # The value
 
@@ -135,7 +129,7 @@ class StateView(BaseStateView, State):
             await self.prepare("state.erase()", format=3)
         changes = self.edit()
         self.eraser, self.reminding, self._memory, self._read_as = (current.get(),), None, (), False
-        self._on_stale()
+        self._replace_instance()
         if has_rows:
             changes.erase(self.key.latest)
             await self.save(changes)
@@ -260,7 +254,11 @@ class StateView(BaseStateView, State):
                 f"an earlier write of {self.key.shown} was dropped or has an unknown outcome, so this instance may not "
                 "write any more; the next call gets a new one"
             )
-            self._on_stale()
+            self._replace_instance()
+
+    def _replace_instance(self) -> None:
+        if self.home is not None:
+            self.home.fail()
 
     # Transactions
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.hosting.delivery import MESSAGE_SECONDS
+from quorate.app.core._core import MESSAGE_SECONDS
 from quorate.app.hosting.outbox import RETRY, WAIT_SECONDS
 from quorate.app.hosting.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
 from quorate.app.hosting.trials import next_step, worker_lost

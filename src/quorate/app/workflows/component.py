@@ -208,7 +208,7 @@ class Runs(Component[str]):
         if record.ended is not None:
             yield await self._stored.outcome()
             if has_waited and not self._waiters and len(self._activation._streams) == 1:
-                self._activation._fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
+                self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
             yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
