@@ -23,6 +23,8 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "tutorial")}
 LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testing")}
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
+MAX_WORDS = 48_000
+"""The manual stays below this length, so that it can be read whole."""
 EXAMPLES = [
     pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
     for page, text in PAGES.items()
@@ -62,6 +64,12 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
         session = stack.enter_context(Page(tmp_path, TREE, url, names | PLACES))
         for block in blocks(PAGES[page]):
             session.run(block, f"{page}, line {block.line}")
+
+
+def test_manual_stays_below_its_word_limit() -> None:
+    """Count as `wc -w` does, with code, comments and the bars of tables."""
+    words = sum(len(text.split()) for page, text in PAGES.items() if page.startswith("docs/"))
+    assert words < MAX_WORDS, f"the manual has {words:,} words: state each fact once, and link to it"
 
 
 def test_readme_links_to_every_page() -> None:
