@@ -21,6 +21,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -82,6 +83,8 @@ if build not in BUILDS:
 compile_flags, link_flags = BUILDS[build]
 # Without fused multiplication, placements are the same on every processor.
 compile_flags += ["-ffp-contract=off", "-fvisibility=hidden", "-Wno-unused-function"]
+if sys.platform == "linux":
+    compile_flags.append("-fno-plt")  # saves a jump in each call of Python's API
 
 macros: list[tuple[str, str | None]] = [("QUORATE_BUILD_NAME", f'"{build}"'), ("_FILE_OFFSET_BITS", "64")]
 if build != "release":

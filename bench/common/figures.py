@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 TREE = Path(__file__).resolve().parents[2]
@@ -36,6 +37,8 @@ FIGURES = {
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
     "overload": ["bench/overload.py --plot bench/results/overload.svg"],
     "delivery": ["bench/delivery.py"],
+    "extensions": ["bench/app_extensions.py", "bench/console.py"],
+    "balance": ["bench/balance.py"],
     "cluster": [
         f"bench/{name}.py"
         for name in ("cluster", "clients", "recipes", "services", "queues", "sessions", "tls", "greedy", "backup")
@@ -68,7 +71,7 @@ def measure(name: str, options: argparse.Namespace) -> None:
     """Run the commands of one result. A command that fails leaves the previous result in place."""
     sections = []
     for arguments in FIGURES[name]:
-        print(f"python {arguments}", file=sys.stderr, flush=True)
+        print(f"{time.strftime('%H:%M:%S')} python {arguments}", file=sys.stderr, flush=True)
         extra = ["--restate", options.restate] if options.restate and name in ("stored-state", "workflows") else []
         if name == "workflows":
             extra += (["--temporal", options.temporal] if options.temporal else []) + ["--dbos"] * options.dbos
@@ -105,8 +108,8 @@ def with_current_times(readme: str) -> str:
             is_variant = BACKGROUND in row[0]
             system = system if is_variant else row[0]
             for column, cell in zip(head, row, strict=True):
-                if time := TIME.match(cell):
-                    measured[system, BACKGROUND if is_variant else column] = time[0]
+                if match := TIME.match(cell):
+                    measured[system, BACKGROUND if is_variant else column] = match[0]
     lines = readme.split("\n")
     for number, line in enumerate(lines):
         label, *old = cells(line)
@@ -120,7 +123,24 @@ def with_current_times(readme: str) -> str:
     return "\n".join(lines)
 
 
-PAGES = {"docs/benchmarks.md": with_current_tables, "README.md": with_current_times}
+def with_current_rates(readme: str) -> str:
+    """Replace the rates of components and workflows in the README."""
+    calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
+    head, *rows = map(cells, tables("workflows.md")[0].splitlines())
+    three_steps = next(row for row in rows if row[0].startswith("3 steps, 64 callers"))
+    runs = {system.partition(" ")[0]: rate for system, rate in zip(head, three_steps, strict=True)}
+    for label, ours, theirs in (
+        ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
+        ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),
+    ):
+        readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {ours} | {theirs or 'not measured'} |", readme, flags=re.M)
+    return readme
+
+
+PAGES = {
+    "docs/benchmarks.md": with_current_tables,
+    "README.md": lambda text: with_current_rates(with_current_times(text)),
+}
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
 """How even the placements are, and how many keys move: `python bench/balance.py`.
 
-Prints the tables of docs/reference/ring.md. The figures are counts, so they are the same on every machine. Each ring or
-table has its own seed, and shares are exact arcs rather than samples of keys.
+docs/reference/ring.md shows the first table. The figures are counts, so they are the same on every machine. Each ring
+or table has its own seed, and shares are exact arcs rather than samples of keys.
 """
 
 from __future__ import annotations

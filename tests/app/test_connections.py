@@ -58,13 +58,13 @@ def test_each_pass_begins_with_a_short_frame():
     async def send_bursts():
         connection, transport = Connection(Mock(), Mock(), Mock()), Mock()
         connection.connection_made(transport)
-        for count in 400, 40:
+        for count in 400, 70:
             for id in range(count):
                 connection.send(End(id))
             await asyncio.sleep(0)
         return [len(msgspec.msgpack.decode(call.args[0][4:])) for call in transport.write.call_args_list]
 
-    assert asyncio.run(send_bursts()) == [32, 64, 128, 128, 48, 32, 8]
+    assert asyncio.run(send_bursts()) == [64, 128, 128, 80, 64, 6]
 
 
 def test_stop_that_is_cancelled_at_once_has_said_goodbye():

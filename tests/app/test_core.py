@@ -7,17 +7,26 @@ import enum
 import gc
 import inspect
 import logging
+import math
+import subprocess
+import sys
 import time
 import traceback
 import tracemalloc
 
+import msgspec
 import pytest
 
 import quorate.app as q
 from app.frame_fuzzer import fuzz
 from app.rig import Counter, Gate, rigged, until
+from quorate.app.core._core import PART_BYTES
 from quorate.app.model.context import current
+from quorate.app.model.slots import claim_key
 from quorate.app.state import cluster
+from quorate.app.state.store import Address, Commit
+from quorate.app.transport.wire import Call
+from quorate.client.flow import Pause
 
 
 def test_frame_parser_survives_damaged_streams(monkeypatch):
@@ -244,3 +253,59 @@ async def test_store_may_have_no_limits(rig):
     await rig.start(tapped=True)
     rig.store.value_max = rig.store.entries_max = float("inf")
     assert await asyncio.gather(Cart.at("a").add(1), Cart.at("a", idempotency_key="k").add(1)) in ([1, 2], [2, 1])
+
+
+@pytest.mark.parametrize("id", [200, 2**31 - 1, 2**31, 2**63])
+@pytest.mark.parametrize("size", [0, PART_BYTES - 19, PART_BYTES - 18, PART_BYTES])
+@rigged
+async def test_reply_of_any_id_and_size_arrives(rig, id, size):
+    @rig.app.sharded(slots=1)
+    class Source(q.Component[str]):
+        @q.read
+        async def read(self, size: int) -> bytes:
+            return b"x" * size
+
+    await rig.start()
+    reference = Source.at("a", timeout=60)
+    for _ in range(2):  # the second call finds the connection open, and remembers it
+        await reference.read(0)
+    [peer], future = reference.caller._peers.by_worker.values(), asyncio.Future()
+    peer._calls[id] = (future, math.inf)
+    epoch = rig.worker.host.owned["Source", 0].epoch
+    peer.channel.send(Call(id, "Source.read", b"a", 0, epoch, 60.0, msgspec.msgpack.encode([size])))
+    reply = await future
+    assert (reply.id, msgspec.msgpack.decode(reply.value), reply.is_open) == (id, b"x" * size, False)
+
+
+@rigged
+async def test_commit_does_not_wait_long_behind_a_transaction_that_hangs(rig, monkeypatch):
+    store, transact, held = cluster.ClusterStore(rig.space), cluster.ClusterStore._transact, []
+
+    def hang_if_large(store, group):
+        while len(group) >= cluster.BUSY_COMMITS and held:
+            yield Pause(0.005)
+        return (yield from transact(store, group))
+
+    epoch = await rig.space.put(claim_key("Cell", 0), b"")
+    monkeypatch.setattr(cluster.ClusterStore, "_transact", hang_if_large)
+    held.append(True)
+
+    def commit(name):
+        return store.commit(Commit(Address("Cell", 0, name), epoch, 0, b"head", [], False))
+
+    first, *others = [commit(b"%d" % number) for number in range(1 + cluster.BUSY_COMMITS)]
+    await first
+    assert await commit(b"late")
+    assert not any(future.done() for future in others)
+    held.clear()
+    assert all(await asyncio.gather(*others))
+
+
+def test_child_process_does_not_repeat_the_message_ids_of_its_parent():
+    program = (
+        "import os; from quorate.app.hosting.outbox import _new_id; _new_id(); child = os.fork(); "
+        "os.write(1, ''.join(_new_id() + ' ' for _ in range(80)).encode()); child and os.wait()"
+    )
+    ids = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout.split()
+    assert len(set(ids)) == 160
+    assert {len(id) for id in ids} == {24}

@@ -94,7 +94,12 @@ def test_figures_are_those_of_bench_results() -> None:
 
 def test_stale_figures_are_replaced() -> None:
     updates = runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"]
-    for page, row in (("README.md", "durable put"), ("docs/benchmarks.md", "Quorate, over sockets")):
+    for page, row in (
+        ("README.md", "durable put"),
+        ("README.md", "stored calls a second"),
+        ("README.md", "workflows of three steps a second"),
+        ("docs/benchmarks.md", "Quorate, over sockets"),
+    ):
         stale, count = re.subn(rf"^(\| {row} \| )[\d,.]+", r"\g<1>0", PAGES[page], flags=re.M)
         assert count
         assert updates[page](stale) == PAGES[page]

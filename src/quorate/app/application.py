@@ -63,7 +63,7 @@ class App:
     >>> app = q.App("shop")
     >>> @app.sharded(slots=64)
     ... class Cart(q.Component[str]):
-    ...     @q.call
+    ...     @q.call(idempotent=True)
     ...     async def add(self, cents: int) -> int:
     ...         total = await self.state.get(int, default=0) + cents
     ...         await self.state.put(total)

@@ -178,7 +178,8 @@ class Caller(BaseCaller):
         Calls that could not be sent have no outcome. If that is true of the first one, this raises its error.
         """
         peer = self._peers.by_worker.get(owner.worker) or await self._connect(owner.worker)
-        now, futures = time.monotonic(), list[asyncio.Future[Answer]]()
+        now = time.monotonic()
+        futures: list[asyncio.Future[Answer]] = []
         try:
             for call in calls:
                 call.epoch, call.sent_at = owner.epoch, now
@@ -187,14 +188,15 @@ class Caller(BaseCaller):
             if not futures:
                 raise
         try:
-            answers = [await future for future in futures]
+            for future in reversed(futures):  # the last one usually ends last, so the task wakes once
+                await future
         except asyncio.CancelledError:
             for call in calls:
                 peer.forget(call.id)
             raise
         return [
-            answer.value if type(answer) is Reply else self._error_of(call, answer)
-            for call, answer in zip(calls, answers, strict=False)
+            answer.value if type(answer := future.result()) is Reply else self._error_of(call, answer)
+            for call, future in zip(calls, futures, strict=False)
         ]
 
     def _check_format(self, call: Call, name: str) -> None:

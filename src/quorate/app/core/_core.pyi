@@ -149,6 +149,7 @@ class BaseDefinition:
     app: Any
     _text_slots: int | None
     _app_extensions: Any
+    _find_runtime: Callable[[], Runtime]
     def reference(
         self, key: Any, timeout: Duration, node: str = "", worker: str = "", idempotency_key: str | None = None
     ) -> Any: ...

@@ -95,7 +95,7 @@ cdef class BaseChanges:
             self.apply_messages(address, head)
         if not self.fields:
             return head
-        head = PyObject_Call(REPLACE, (head,), self.fields)
+        head = with_fields(head, self.fields)
         return head if head.value or head.has_sweep else self._add_sweep(head)
 
     cdef apply_messages(self, object address, Head head):

@@ -48,10 +48,10 @@ cdef class BaseHost:
             return None
         cdef BaseMethod method = served[0]
         cdef BaseInvocation incoming
-        if method.is_stream or not call.id or ((extra := call.extra) is not None and extra.message):
+        if method.is_stream or call.id == 0 or (call.extra is not None and (<Extra?>call.extra).message):
             incoming = self._new_invocation(call, method, served[1], answer, arrived_at)
         else:
-            incoming = BaseInvocation.__new__(self.incoming_class)
+            incoming = <BaseInvocation>new_instance(BaseInvocation, self.incoming_class)
             incoming.accept(call, method, served[1], answer, arrived_at)
         incoming.is_late, incoming.outcomes, incoming.dispatcher = is_late, served[2], remote
         incoming.outcomes.total += 1
@@ -113,7 +113,7 @@ cdef class BaseDispatcher:
         answered = self._answered
         for message in messages:
             call = <Call>message if type(message) is Call else None
-            is_cast = call is not None and not call.id
+            is_cast = call is not None and call.id == 0
             if self._held or self._connection.is_congested or (is_cast and self._must_wait(call)):
                 if not self._held:
                     self._connection.set_reading(False)
@@ -139,7 +139,7 @@ cdef class BaseDispatcher:
         cdef BaseInvocation incoming = self._host.admit(call, answered, remote, arrived_at, eager, is_late)
         if incoming is None:
             self._handle(call)
-        elif not incoming.is_answered and call.id:
+        elif not incoming.is_answered and call.id != 0:
             self._calls[call.id] = incoming
 
     cdef reply(self, object id, object value):

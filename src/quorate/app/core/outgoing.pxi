@@ -37,7 +37,7 @@ cdef class BasePeer:
             (<Call>message).id = id
         else:
             message.id = id
-        future = PyObject_Call(FUTURE, (), self.future_options)
+        future = PyObject_Call(FUTURE, NO_ARGUMENTS, self.future_options)
         self._calls[id] = (future, deadline)
         channel = self.channel
         try:
@@ -103,7 +103,7 @@ cdef class BaseCaller:
         cls = self.classes.get(definition)
         if cls is None:
             cls = self.classes.setdefault(definition, self._reference_class(definition))
-        cdef BaseReference reference = BaseReference.__new__(cls)
+        cdef BaseReference reference = <BaseReference>new_instance(BaseReference, cls)
         reference.aim(definition, self.calls() if self._injectors else self, key, slot, timeout, idempotency_key)
         return reference
 

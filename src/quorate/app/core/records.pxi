@@ -12,10 +12,12 @@ cdef extern from *:
     typedef Record ExtraRecord, ReceiptRecord, ReplyRecord, ResultRecord;
     static uint8_t ADDRESS[32], CALL[32], CALL_ID[32], CLAIM[32], COMMIT[32], ENTRY[32], HEAD[32], REPLY[32], RESULT[32];
     static uint8_t EXTRA[32], RECEIPT[32];
+    #define slots_of(record) (((Record *)(record))->slots)
     #define slot_position(member) ((((PyMemberDescrObject *)(member))->d_member->offset - sizeof(Record)) / sizeof(void *))
     """
     uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, EXTRA, HEAD, RECEIPT, REPLY, RESULT
     uint8_t slot_position(object member)
+    PyObject **slots_of(object record)
 
     ctypedef class quorate.app.state.store.Address [object AddressRecord, check_size ignore]:
         cdef object component "slots[ADDRESS[0]]", slot "slots[ADDRESS[1]]", key "slots[ADDRESS[2]]"
@@ -87,3 +89,21 @@ find_slots(Head, HEAD)
 find_slots(Receipt, RECEIPT)
 find_slots(Reply, REPLY)
 find_slots(Result, RESULT)
+
+cdef dict HEAD_POSITIONS = {name: HEAD[index] for index, name in enumerate(Head.__struct_fields__)}
+
+
+cdef Head with_fields(Head head, dict fields):
+    """Return ``msgspec.structs.replace(head, **fields)``, which would search for each name."""
+    cdef Head copy = <Head>PyType_GenericAlloc(Head, 0)
+    cdef PyObject **slots = slots_of(copy)
+    cdef Py_ssize_t at
+    for name, value in fields.items():
+        at = HEAD_POSITIONS[name]
+        Py_INCREF(value)
+        slots[at] = <PyObject *>value
+    for at in range(len(HEAD_POSITIONS)):
+        if slots[HEAD[at]] is NULL:
+            slots[HEAD[at]] = slots_of(head)[HEAD[at]]
+            Py_INCREF(<object>slots[HEAD[at]])
+    return copy

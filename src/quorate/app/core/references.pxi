@@ -88,12 +88,12 @@ cdef class BaseDefinition:
 
     cdef public object app
     cdef public object _text_slots  # the number of slots if the keys are text, or else None
-    cdef public object _app_extensions
+    cdef public object _app_extensions, _find_runtime  # of the app
 
     def reference(self, key, timeout, node="", worker="", idempotency_key=None):
         """Return the reference for :meth:`Component.at`."""
         is_usual = self._text_slots is not None and type(key) is str and idempotency_key is None
-        if is_usual and not node and not worker and (<str>key).isascii() and len(<str>key) <= KEY_SIZE_MAX:
+        if is_usual and not node and not worker and PyUnicode_IS_ASCII(key) and len(<str>key) <= KEY_SIZE_MAX:
             data = (<str>key).encode()
             slot = slot_of(data, self._text_slots)
         else:
@@ -102,7 +102,7 @@ cdef class BaseDefinition:
         if context is not None and context.runtime.extensions is self._app_extensions:
             runtime = context.runtime
         else:
-            finder = self.app.runtime
+            finder = self._find_runtime
             runtime = (<RuntimeFinder>finder).find() if type(finder) is RuntimeFinder else finder()
         cdef double seconds = -1.0
         cdef int overflow

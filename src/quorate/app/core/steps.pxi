@@ -28,12 +28,19 @@ cdef extern from *:
     ctypedef PySendResult (*sendfunc)(object, object, PyObject **) except PYGEN_ERROR
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
     void PyObject_GC_UnTrack(void *object)
+    bint PyUnicode_IS_ASCII(object text)
     bint PyCoro_CheckExact(object value)
     bint PyCFunction_Check(object value)
     PyObject *PyCFunction_GET_SELF(object function)
     void quorate_set_send(PyTypeObject *type, sendfunc send)
 
 
+cdef inline object new_instance(type base, object cls):
+    """Return ``base.__new__(cls)`` for a subclass, without looking the method up."""
+    return (<PyTypeObject *>base).tp_new(<type>cls, <PyObject *>NO_ARGUMENTS, NULL)
+
+
+cdef tuple NO_ARGUMENTS = ()
 cdef dict TIME = vars(time)
 
 

@@ -144,7 +144,7 @@ cdef class BaseStateView:
             context.has_written = True
         if self._changes is not None and context is self._owner:
             return self._changes
-        return BaseChanges.__new__(self.changes_class)
+        return <BaseChanges>new_instance(BaseChanges, self.changes_class)
 
     def _submit(self, BaseChanges changes not None):
         return self.submit(changes)
@@ -173,7 +173,7 @@ cdef class BaseStateView:
 
     cdef BaseChanges begin_transaction(self, Context owner):
         self._owner, self.failures, self.attempted_writes = owner, self.key.failures, 0
-        self._changes = self.key.transaction = BaseChanges.__new__(self.changes_class)
+        self._changes = self.key.transaction = <BaseChanges>new_instance(BaseChanges, self.changes_class)
         return self._changes
 
     def commit(self):

@@ -52,4 +52,5 @@ class OwnedSlot(BaseOwnedSlot):
 
     def open(self, key: bytes) -> KeyState:
         """Return the state of a key. The caller must close it."""
-        return self.state.open(key, self.describe(key))
+        known = self.state.keys.get(key)
+        return self.state.open(key, self.describe(key) if known is None else known.shown)

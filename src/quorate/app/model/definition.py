@@ -63,6 +63,7 @@ class Definition(BaseDefinition):
             raise ConfigError(f"{cls.__name__} has an invalid name={name!r}: use 1 to 100 letters, digits, '-' and '_'")
         self.app: Declarer = app
         self._app_extensions = app.extensions
+        self._find_runtime = app.runtime
         self.cls: Final = cls
         self.name: Final = name or cls.__name__
         self.declaration: Final = declaration
