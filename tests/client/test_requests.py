@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import os
 import select
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,7 +20,9 @@ from quorate.client.flow import Flow, run
 from quorate.client.native import NativeBackend
 from quorate.client.runner import AsyncRunner
 from quorate.engine._engine import PendingReply
-from quorate.errors import ConnectionLost, NoQuorum, NotLeader, Rejected, RequestTimeout
+from quorate.engine.messages import key_query
+from quorate.errors import ConfigError, ConnectionLost, InvalidArgument, NoQuorum, NotLeader, Rejected, RequestTimeout
+from quorate.limits import KEY_BYTES_MAX
 
 LONG = 60.0
 
@@ -192,6 +196,38 @@ def test_answers_of_a_delivery_survive_an_interrupt(node: quorate.Node, kind: ty
         loop.close()
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("place", ["thread", "child"])
+def test_another_event_loop_is_refused_during_a_delivery(node: quorate.Node, place: str) -> None:
+    def is_refused(client: quorate.aio.Client) -> bool:
+        try:
+            asyncio.run(asyncio.wait_for(client.get("k"), LONG))
+        except ConfigError as error:
+            return "another event loop" in str(error)
+        return False
+
+    def use_elsewhere(client: quorate.aio.Client) -> bool:
+        if place == "thread":
+            with ThreadPoolExecutor(1) as pool:
+                return pool.submit(is_refused, client).result()
+        if (pid := os.fork()) == 0:
+            code = 1
+            try:
+                code = 0 if is_refused(client) else 1
+            finally:
+                os._exit(code)
+        return os.waitpid(pid, 0)[1] == 0
+
+    async def main() -> None:
+        async with connect(node) as client:
+            held = HeldReplies(client)
+            [task] = await held.start(lambda: use_elsewhere(client))
+            held.answer(node)
+            assert await task
+
+    asyncio.run(main(), debug=False)
+
+
 def test_closed_client_does_not_use_its_shared_session(node: quorate.Node) -> None:
     async def main() -> None:
         async with connect(node) as client:
@@ -212,12 +248,14 @@ class ScriptedEngine(NativeBackend):
         super().__init__()
         self.script = list(script)
         self.timeouts: list[float] = []
+        self.bodies: list[bytes] = []
 
     def _engine(self) -> Any:
         return self
 
     def ask(self, kind: int, body: bytes, timeout: float) -> ScriptedEngine:
         self.timeouts.append(timeout)
+        self.bodies.append(body)
         return self
 
     def wait(self) -> tuple[int, bytes]:
@@ -238,6 +276,16 @@ def test_get_is_repeated_within_its_timeout(error: Exception) -> None:
 def test_get_is_not_repeated_without_time_or_after_other_errors(error: Exception, timeout: float) -> None:
     with pytest.raises(type(error)):
         run(ScriptedEngine(error, ScriptedEngine.MISSING_KEY).get(b"k", False, timeout))
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_get_sends_the_query_of_the_protocol(local: bool) -> None:
+    for key in b"k", b"\xff" * 300, bytes(KEY_BYTES_MAX):
+        backend = ScriptedEngine(ScriptedEngine.MISSING_KEY)
+        run(backend.get(key, local, LONG))
+        assert backend.bodies == [key_query(key, local=local)]
+    with pytest.raises(InvalidArgument, match="too long"):
+        run(ScriptedEngine().get(bytes(KEY_BYTES_MAX + 1), local, LONG))
 
 
 def test_get_reports_an_answer_that_cannot_be_decoded() -> None:

@@ -6,19 +6,22 @@
 task, and :class:`LoopAnswers` resumes the task when its answer has arrived.
 """
 
+import os
 from asyncio import Future, get_running_loop, sleep
 
 cimport cython
-from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.ref cimport Py_DECREF, PyObject
 from libc.stdint cimport uint8_t, uint64_t
-from quorate._csrc cimport load_le64
+from libc.string cimport memcpy
+from quorate._csrc cimport load_le64, store_le16
 from quorate.engine._csrc cimport clock_microseconds
 from quorate.engine._engine cimport (
     CLIENT_SESSION_OPEN, OUTCOME_DONE, REQUEST_QUERY, ClientSession, Completions, Cork, PendingReply, Request, atomic_load8,
     request_release,
 )
-from quorate.store._csrc cimport RESULT_HEAD
+from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
 from quorate.client.flow import Pause
 from quorate.client.outcomes import invalid_answer, revision_of
@@ -47,9 +50,35 @@ cdef enum:
 # The cluster's limit for values, unless it was changed. Larger values are compared with the cluster's limit first.
 VALUE_BYTES = VALUE_BYTES_DEFAULT
 
+# The queries for an empty key. They end with the length of the key.
+cdef bytes LOCAL_QUERY = key_query(b"", local=True), LINEARIZABLE_QUERY = key_query(b"")
+
+cdef unsigned long generation = 0  # how often the process was forked
+
+
+def _count_fork():
+    global generation
+    generation += 1
+
+
+os.register_at_fork(after_in_child=_count_fork)
+
 
 cdef inline double seconds_since(uint64_t start_us) noexcept:
     return (clock_microseconds() - start_us) / 1e6
+
+
+cdef bytes query_for(bytes key, bint local):
+    """Return the same as ``key_query``, without three calls of Python functions."""
+    cdef bytes head = LOCAL_QUERY if local else LINEARIZABLE_QUERY
+    if len(key) > KEY_BYTES_MAX:
+        return key_query(key)  # raises
+    cdef bytes query = PyBytes_FromStringAndSize(NULL, len(head) + len(key))
+    cdef char *start = PyBytes_AS_STRING(query)
+    memcpy(start, PyBytes_AS_STRING(head), len(head))
+    store_le16(<uint8_t *> start + len(head) - 2, len(key))
+    memcpy(start + len(head), PyBytes_AS_STRING(key), len(key))
+    return query
 
 
 cdef object decode_result(object answer):
@@ -109,7 +138,7 @@ cdef class BaseBackend:
     def get(self, bytes key not None, bint local, double timeout):
         """See :class:`~quorate.client.backend.Backend`."""
         cdef uint64_t sent_at = clock_microseconds()
-        body = key_query(key, local=local)
+        body = query_for(key, local)
         self._check_open()
         engine = self._engine()
         try:
@@ -130,9 +159,16 @@ cdef class LoopAnswers:
     cdef readonly Completions completions
     cdef Cork cork
     cdef Py_ssize_t delivering  # how many answers the running call of deliver() has taken; otherwise 0
+    cdef unsigned long thread, generation  # where that call runs
 
     def __init__(self, loop):
         self.loop, self.completions, self.cork = loop, Completions(), Cork()
+
+    cdef bint is_of_running_loop(self) except -1:
+        # A task that deliver() has resumed need not ask asyncio, which makes a system call for that before Python 3.12.
+        if self.delivering and self.thread == <unsigned long> PyThread_get_thread_ident() and self.generation == generation:
+            return True
+        return self.loop is get_running_loop()
 
     cdef int before_sending(self) except -1:
         """Hold back the wake-up of the engine if many requests are in flight. Call `after_sending` next."""
@@ -171,6 +207,7 @@ cdef class LoopAnswers:
         """Resume the tasks whose answers have arrived, and wake the engine for their next requests."""
         cdef bint at_once = not self.loop.get_debug()  # asyncio's warning about a slow callback should name the task
         cdef list replies = self.take_replies()
+        self.thread, self.generation = PyThread_get_thread_ident(), generation
         self.delivering = len(replies)
         replies.reverse()
         try:
@@ -235,7 +272,7 @@ cdef class BaseRunner:
     cdef public LoopAnswers _answers  # None until the first request, and after close()
 
     cdef LoopAnswers current_answers(self):
-        if self._answers is None or self._answers.loop is not get_running_loop():
+        if self._answers is None or not self._answers.is_of_running_loop():
             self._attach_to_loop()
         return self._answers
 

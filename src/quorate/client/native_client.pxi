@@ -12,6 +12,20 @@ cdef double REPLY_GRACE_SECONDS = 1.0  # the loop ends a request in time, but th
 
 _running = weakref.WeakSet()  # clients whose thread runs
 
+cdef extern from "<pthread.h>" nogil:
+    int pthread_atfork(void (*prepare)() noexcept, void (*parent)() noexcept, void (*child)() noexcept)
+
+cdef int own_pid = getpid()  # every request checks it, and getpid is a system call
+
+
+cdef void update_own_pid() noexcept nogil:
+    global own_pid
+    own_pid = getpid()
+
+
+if pthread_atfork(NULL, NULL, update_own_pid) != 0:  # runs before the fork handlers of Python
+    raise MemoryError
+
 
 # Endpoint errors
 
@@ -101,7 +115,7 @@ cdef class NativeClient:
         self.loop = loop = new ClientLoop()
         loop.random = int.from_bytes(nonce[:8], "little") | 1
         loop_init(loop)
-        loop.pid = getpid()
+        loop.pid = own_pid
         loop.wants_follower = near
         loop.follow_members = follow
         self.secret = secret
@@ -131,7 +145,7 @@ cdef class NativeClient:
     def __dealloc__(self):
         if self.loop == NULL:
             return
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.pid != own_pid:
             return  # the thread runs in the parent; its data may be in any state here
         with nogil:
             loop_stop(self.loop)
@@ -144,7 +158,7 @@ cdef class NativeClient:
         del self.loop
 
     cdef int check_process(self) except -1:
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.pid != own_pid:
             raise NodeFailed(
                 f"this client belongs to process {self.loop.pid} and cannot be used in a forked child; connect after "
                 "the fork",
@@ -160,7 +174,7 @@ cdef class NativeClient:
 
     def close(self):
         """Answer all requests, close the connections and end the thread. A second call does nothing."""
-        if self.forked or self.loop.pid != getpid():
+        if self.forked or self.loop.pid != own_pid:
             return
         if self.closing_thread == get_ident():
             return  # called by a signal handler that interrupted this method
