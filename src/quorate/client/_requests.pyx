@@ -43,8 +43,6 @@ cdef enum:
     # With so many requests in flight, the engine is woken once for all that a pass of the event loop sends. With fewer, the
     # first request would only wait longer.
     CORK_ABOVE = 16
-    # The cluster starts on so many requests while the tasks prepare the next ones. Smaller groups cost more log syncs.
-    FLUSH_EVERY = 256
 
 
 # The cluster's limit for values, unless it was changed. Larger values are compared with the cluster's limit first.
@@ -204,7 +202,11 @@ cdef class LoopAnswers:
         return replies
 
     def deliver(self):
-        """Resume the tasks whose answers have arrived, and wake the engine for their next requests."""
+        """Resume the tasks whose answers have arrived, and then wake the engine once for their next requests.
+
+        These requests share one message and one log sync. Sending them in smaller groups is no faster, although the cluster
+        could start earlier.
+        """
         cdef bint at_once = not self.loop.get_debug()  # asyncio's warning about a slow callback should name the task
         cdef list replies = self.take_replies()
         self.thread, self.generation = PyThread_get_thread_ident(), generation
@@ -214,8 +216,6 @@ cdef class LoopAnswers:
             # Each reply is freed before the next task allocates. So the garbage collector sees no growth, and does not run.
             while replies:
                 complete(<PendingReply> replies.pop(), at_once)
-                if (self.delivering - len(replies)) % FLUSH_EVERY == 0:
-                    self.cork.flush()
         finally:
             self.delivering = 0
             self.cork.flush()
