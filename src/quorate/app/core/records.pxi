@@ -18,6 +18,7 @@ cdef extern from *:
     uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, EXTRA, HEAD, RECEIPT, REPLY, RESULT
     uint8_t slot_position(object member)
     PyObject **slots_of(object record)
+    object PyType_GenericAlloc(PyTypeObject *cls, Py_ssize_t items)
 
     ctypedef class quorate.app.state.store.Address [object AddressRecord, check_size ignore]:
         cdef object component "slots[ADDRESS[0]]", slot "slots[ADDRESS[1]]", key "slots[ADDRESS[2]]"
@@ -95,7 +96,7 @@ cdef dict HEAD_POSITIONS = {name: HEAD[index] for index, name in enumerate(Head.
 
 cdef Head with_fields(Head head, dict fields):
     """Return ``msgspec.structs.replace(head, **fields)``, which would search for each name."""
-    cdef Head copy = <Head>PyType_GenericAlloc(Head, 0)
+    cdef Head copy = <Head>PyType_GenericAlloc(<PyTypeObject *>Head, 0)
     cdef PyObject **slots = slots_of(copy)
     cdef Py_ssize_t at
     for name, value in fields.items():
