@@ -76,6 +76,8 @@ CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
 FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]
 """Modules that only our own tests use. A release build leaves them out."""
+PYTHON_BOUND = ["quorate.app.core._core", "quorate.client._requests", "quorate.recipes._grant"]
+"""Modules that spend their time in Python's API, so that -O3 would only make the build longer."""
 
 build = os.environ.get("QUORATE_BUILD", "release")
 if build not in BUILDS:
@@ -123,6 +125,7 @@ def extensions() -> list[Extension]:
             "initializedcheck": False,
             "cdivision": True,
             "embedsignature": True,
+            "emit_code_comments": build not in ("release", "dev"),  # the coverage plugin reads them
             "freethreading_compatible": True,
             "optimize.unpack_method_calls": False,  # long code at every call, for what vectorcall does anyway
             # Traced only if CYTHON_TRACE_NOGIL is set; otherwise it marks statements.
@@ -136,6 +139,8 @@ def extensions() -> list[Extension]:
     for module in modules:
         module.define_macros += macros
         module.extra_compile_args += compile_flags
+        if build == "release" and module.name in PYTHON_BOUND:
+            module.extra_compile_args.append("-O2")
         module.extra_link_args += link_flags
         if module.language == "c++":  # the ring is C, and keeps all inlining
             module.extra_compile_args += ["-include", NOINLINE]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
 from polling import until as until
+from quorate.client._requests import LoopAnswers
 from quorate.config import RaftConfig
 from quorate.node.node import NativeNode
 from quorate.storage import Faults
@@ -96,3 +98,13 @@ def closed(connection: socket.socket) -> bool:
     except ConnectionError:
         pass
     return True
+
+
+@contextlib.contextmanager
+def completions_of(loop):
+    """Yield completions whose attached futures are completed in an event loop, as those of the asyncio client are."""
+    answers = LoopAnswers(loop)
+    with answers.completions as completions:
+        loop.add_reader(completions.fd, answers.deliver)
+        yield completions
+        loop.remove_reader(completions.fd)

@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from node.clusters import Cluster, free_sockets, members_of, until
+from node.clusters import Cluster, completions_of, free_sockets, members_of, until
 from node.test_processes import Process
 from quorate.config import RaftConfig
-from quorate.engine._engine import ClientSession, Completions
+from quorate.engine._engine import ClientSession
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -267,24 +267,20 @@ def test_many_threads_share_a_client_session(cluster: Cluster) -> None:
 def test_event_loop_awaits_commands_of_client_sessions(cluster: Cluster) -> None:
     async def body(client_session: ClientSession) -> list[int]:
         loop = asyncio.get_running_loop()
-        with Completions() as completions:
-            loop.add_reader(completions.fd, completions.settle)
+        with completions_of(loop) as completions:
 
             async def count() -> list[int]:
                 seen = []
                 for _ in range(10):
-                    future: asyncio.Future[int] = loop.create_future()
-                    client_session.submit(commands.increment("n"), 60.0).attach(
-                        completions, future, lambda _, result: Result.decode(result).number
-                    )
-                    seen.append(await future)
+                    future = loop.create_future()
+                    client_session.submit(commands.increment("n"), 60.0).attach(completions, future)
+                    seen.append(Result.decode((await future)[1]).number)
                 return seen
 
             results = await asyncio.gather(*(count() for _ in range(500)))
             future = loop.create_future()
             client_session.submit_many([commands.increment("n")] * 100, 60.0).attach(completions, future)
             last = [Result.decode(answer).number for answer in await future]
-            loop.remove_reader(completions.fd)
         assert last == list(range(5001, 5101))
         return [number for result in results for number in result]
 
@@ -294,8 +290,7 @@ def test_event_loop_awaits_commands_of_client_sessions(cluster: Cluster) -> None
 def test_event_loop_gets_timeouts_from_the_native_loop(tmp_path: Path) -> None:
     async def body(node: NativeNode, client_session: ClientSession) -> None:
         loop = asyncio.get_running_loop()
-        with Completions() as completions:
-            loop.add_reader(completions.fd, completions.settle)
+        with completions_of(loop) as completions:
             for pending in (
                 client_session.submit(commands.put("k", ""), 0.1),
                 node.propose(commands.put("k", ""), timeout=0.1),
@@ -304,7 +299,6 @@ def test_event_loop_gets_timeouts_from_the_native_loop(tmp_path: Path) -> None:
                 pending.attach(completions, future)
                 with pytest.raises((RequestTimeout, NotHappened)):
                     await asyncio.wait_for(future, 20.0)
-            loop.remove_reader(completions.fd)
 
     with Cluster(path=tmp_path) as cluster:
         leader = cluster.leader()

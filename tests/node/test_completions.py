@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from node.clusters import Cluster, until
+from node.clusters import Cluster, completions_of, until
 from quorate.engine._engine import Completions, Cork, PendingReply
 from quorate.errors import InvalidArgument, NodeFailed, RequestTimeout
 from quorate.node.node import NativeNode
@@ -78,22 +78,17 @@ def test_stopping_node_completes_requests_with_its_error() -> None:
 def test_thousands_of_tasks_await_answers_in_one_thread() -> None:
     async def body(node: NativeNode) -> list[int]:
         loop = asyncio.get_running_loop()
-        with Completions() as completions:
-            loop.add_reader(completions.fd, completions.settle)
-
-            def number(index: int, result: bytes) -> int:
-                return Result.decode(result).number
+        with completions_of(loop) as completions:
 
             async def count() -> list[int]:
                 seen = []
                 for _ in range(10):
-                    future: asyncio.Future[int] = loop.create_future()
-                    node.propose(commands.increment("n"), timeout=30.0).attach(completions, future, number)
-                    seen.append(await future)
+                    future = loop.create_future()
+                    node.propose(commands.increment("n"), timeout=30.0).attach(completions, future)
+                    seen.append(Result.decode((await future)[1]).number)
                 return seen
 
             results = await asyncio.gather(*(count() for _ in range(1000)))
-            loop.remove_reader(completions.fd)
         assert all(result == sorted(result) for result in results)
         return [number for result in results for number in result]
 
@@ -102,19 +97,16 @@ def test_thousands_of_tasks_await_answers_in_one_thread() -> None:
         assert sorted(asyncio.run(body(node))) == list(range(1, 10_001))
 
 
-def test_cancelled_future_and_failing_converter_do_not_affect_other_futures() -> None:
+def test_cancelled_future_does_not_affect_other_futures() -> None:
     async def body(node: NativeNode) -> None:
         loop = asyncio.get_running_loop()
-        with Completions() as completions:
+        with completions_of(loop) as completions:
             futures = [loop.create_future() for _ in range(3)]
             futures[0].cancel()
-            for future, convert in zip(futures, (None, lambda *_: 1 // 0, None), strict=True):
-                node.propose(commands.put("a", "1")).attach(completions, future, convert)
-            loop.add_reader(completions.fd, completions.settle)
+            for future in futures:
+                node.propose(commands.put("a", "1")).attach(completions, future)
             await asyncio.wait(futures, timeout=10.0)
-            loop.remove_reader(completions.fd)
-            assert isinstance(futures[1].exception(), ZeroDivisionError)
-            assert futures[2].result()[0] > 0
+            assert 0 < futures[1].result()[0] < futures[2].result()[0]
 
     with alone() as node:
         node.wait_ready()

@@ -183,7 +183,7 @@ cdef class LoopAnswers:
     cdef object future_of(self, object answer):
         future = Future(loop=self.loop)
         if isinstance(answer, PendingReply):
-            self.completions.add(<PendingReply> answer, future, None)
+            self.completions.add(<PendingReply> answer, future)
         else:
             answer.attach(self.completions, future)
         return future

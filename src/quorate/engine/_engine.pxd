@@ -259,7 +259,6 @@ cdef class PendingReply:
     cdef object engine             # a node or client; keeps its loop alive
     cdef object describe           # method of the engine: returns the exception for an outcome
     cdef object attached           # the caller's object, for Completions
-    cdef object convert            # makes the caller's value of index and result, or None
     cdef readonly double timeout
     cdef double grace              # seconds in which the loop answers an expired request
 
@@ -324,7 +323,7 @@ cdef class Completions:
     cdef set pending               # attached replies; keeps them alive
     cdef object __weakref__
 
-    cdef int add(self, PendingReply reply, object attached, object convert) except -1
+    cdef int add(self, PendingReply reply, object attached) except -1
     cdef Request *take_answered(self) noexcept
 
 # The structs of client sessions. They belong to the thread of the loop, unless a comment says otherwise.

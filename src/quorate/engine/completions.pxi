@@ -99,7 +99,7 @@ cdef class Completions:
         self.pending.clear()
         return attached
 
-    cdef int add(self, PendingReply reply, object attached, object convert) except -1:
+    cdef int add(self, PendingReply reply, object attached) except -1:
         cdef Request *request = reply.request
         cdef bint is_first, is_answered
         if self.answered == NULL:
@@ -113,7 +113,6 @@ cdef class Completions:
             raise InvalidArgument("already attached to an event loop")
         # All this before the loop can push the request: the thread that drains uses it at once.
         reply.attached = attached
-        reply.convert = convert
         self.pending.add(reply)
         reference_take(&self.answered.references)
         pthread_mutex_lock(&request.lock)
@@ -159,48 +158,5 @@ cdef class Completions:
             request = next
         return answers
 
-    def settle(self):
-        """Set the result or exception of each attached future whose reply was answered. Return the number of answers.
-
-        The result is converted as :meth:`PendingReply.attach` says. A future that is done already, because its task was
-        cancelled, is left alone.
-        """
-        cdef Request *request = self.take_answered()
-        cdef Request *next
-        cdef PendingReply reply
-        cdef int count = 0
-        failure = None
-        while request != NULL:
-            next = request.next
-            reply = <PendingReply> <PyObject *> request.handle
-            future, reply.attached = reply.attached, None
-            try:
-                if not future.done():
-                    if request.outcome == OUTCOME_DONE:
-                        settle_future(reply, future)
-                    else:
-                        future.set_exception(reply.error())
-            except Exception as error:
-                failure = error  # its event loop may be closed; the other futures still get their results
-            self.pending.discard(reply)
-            request_release(request)
-            count += 1
-            request = next
-        if failure is not None:
-            raise failure
-        return count
-
     def __repr__(self):
         return f"<Completions of {len(self.pending)}, descriptor {self.fd}>"
-
-
-cdef int settle_future(PendingReply reply, object future) except -1:
-    try:
-        value = reply.value()
-        if reply.convert is not None:
-            value = reply.convert(*value)
-    except Exception as error:
-        future.set_exception(error)
-        return 0
-    future.set_result(value)
-    return 0

@@ -204,13 +204,9 @@ cdef class PendingReply:
             raise self.error()
         return self.value()
 
-    def attach(self, Completions completions not None, object attached, convert=None):
-        """Let ``completions`` return ``attached`` when the answer is there.
-
-        ``convert(index, result)`` makes the value that :meth:`Completions.settle` sets. Raises InvalidArgument if the reply is
-        already attached.
-        """
-        completions.add(self, attached, convert)
+    def attach(self, Completions completions not None, object attached):
+        """Let ``completions`` return ``attached`` with the answer. Raises InvalidArgument if the reply is already attached."""
+        completions.add(self, attached)
 
     def expire(self):
         """End the wait now with RequestTimeout, unless the answer is there. Any thread may call this."""

@@ -1,4 +1,4 @@
-# Starts invocations, each with clean context variables. This is the only file that depends on asyncio's internals.
+# Starts invocations, each with clean context variables. No other file of app/ uses asyncio's internals.
 #
 # Many calls return without waiting. A task would double their cost, and the eager task of Python 3.12 would still add
 # about a sixth (bench/test_calls.py). So the first step of an invocation runs at once, in the name of a spare task:
