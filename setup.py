@@ -76,8 +76,8 @@ CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
 FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]
 """Modules that only our own tests use. A release build leaves them out."""
-PYTHON_BOUND = ["quorate.app.core._core", "quorate.client._requests", "quorate.recipes._grant"]
-"""Modules that spend their time in Python's API, so that -O3 would only make the build longer."""
+WITHOUT_O3 = {"_core", "_requests", "_grant", "_client", "_engine", "_node"}
+"""Modules that spend their time in Python's API or in system calls, so that -O3 would only make the build longer."""
 
 build = os.environ.get("QUORATE_BUILD", "release")
 if build not in BUILDS:
@@ -139,7 +139,7 @@ def extensions() -> list[Extension]:
     for module in modules:
         module.define_macros += macros
         module.extra_compile_args += compile_flags
-        if build == "release" and module.name in PYTHON_BOUND:
+        if build == "release" and module.name.rpartition(".")[2] in WITHOUT_O3:
             module.extra_compile_args.append("-O2")
         module.extra_link_args += link_flags
         if module.language == "c++":  # the ring is C, and keeps all inlining

@@ -137,9 +137,13 @@ def with_current_rates(readme: str) -> str:
     return readme
 
 
+def with_current_figures(readme: str) -> str:
+    return with_current_rates(with_current_times(readme))
+
+
 PAGES = {
     "docs/benchmarks.md": with_current_tables,
-    "README.md": lambda text: with_current_rates(with_current_times(text)),
+    "README.md": with_current_figures,
 }
 
 

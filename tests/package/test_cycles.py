@@ -78,7 +78,7 @@ def test_folders_of_the_framework_use_only_those_below_them() -> None:
     ]
     # The compiled core reads and builds the records of all folders. The test above shows that none leads back to it.
     records = ["model.clock", "model.codec", "model.headers", "model.variable"]
-    records += ["transport.failures", "transport.wire"]
+    records += ["state.messages", "transport.failures", "transport.wire"]
     assert sorted(upward) == [("quorate.app.core._core", f"quorate.app.{name}") for name in records]
 
 

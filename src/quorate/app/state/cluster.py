@@ -90,7 +90,7 @@ class ClusterStore(BaseClusterStore):
 
     # Reading
 
-    def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:  # type: ignore[override]
+    def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`. The loads of one pass of the event loop wake the client's engine once."""
         future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
         self._cork.begin()

@@ -103,7 +103,7 @@ class StateStore(Protocol):
         May be repeated, and may raise Moved if the slot was taken at a higher epoch.
         """
 
-    async def load(self, address: Address) -> tuple[int, bytes]:
+    def load(self, address: Address) -> Awaitable[tuple[int, bytes]]:
         """Return the version and the head of a key. The head is empty if there is none."""
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
