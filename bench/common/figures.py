@@ -128,7 +128,7 @@ def with_current_rates(readme: str) -> str:
     calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
     head, *rows = map(cells, tables("workflows.md")[0].splitlines())
     three_steps = next(row for row in rows if row[0].startswith("3 steps, 64 callers"))
-    runs = {system.partition(" ")[0]: rate for system, rate in zip(head, three_steps, strict=True)}
+    runs = {system.partition(" ")[0]: rate for system, rate in zip(head, three_steps, strict=True) if "/" not in system}
     for label, ours, theirs in (
         ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
         ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),
