@@ -79,7 +79,7 @@ def measure(name: str, options: argparse.Namespace) -> None:
             extra = ["--before", options.before]
         command = [sys.executable, *shlex.split(arguments), *extra]
         output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
-        body = f"```text\n{output}\n```" if arguments.startswith("-m pytest") else output
+        body = f"```text\n{output}\n```" if not TABLE.search(f"{output}\n") else output
         sections.append(f"## `python {arguments}`\n\n{body}\n")
     if name not in WRITE_THEIR_FILE:
         (RESULTS / f"{name}.md").write_text("\n".join(sections), encoding="utf-8")

@@ -300,7 +300,15 @@ def new_node():
 def run_with_rig(test, over=None, **arguments):
     """Run ``test(rig, **arguments)`` on a new node, or at the URL ``over``."""
 
+    raised = []
+
+    def note_failed_callback(loop, context):
+        if "handle" in context:
+            raised.append(context.get("exception"))
+        loop.default_exception_handler(context)
+
     async def main(url, monkeypatch):
+        asyncio.get_running_loop().set_exception_handler(note_failed_callback)
         async with quorate.aio.connect(url, timeout=PATIENCE) as client:
             rig = Rig(url, client, monkeypatch)
             try:
@@ -311,6 +319,7 @@ def run_with_rig(test, over=None, **arguments):
     with contextlib.nullcontext(over) if over else new_node() as url, pytest.MonkeyPatch.context() as monkeypatch:
         adjust_pauses(monkeypatch)
         asyncio.run(main(url, monkeypatch))
+    assert not raised, "a callback of the event loop has raised"
 
 
 def rigged(test):

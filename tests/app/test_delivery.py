@@ -640,3 +640,39 @@ async def test_head_forgets_cleared_maps_and_keeps_those_in_use(rig, pipeline):
     await until(names, {"kept"})
     await until(lambda: rig.count_rows("entries"), 3)
     assert [await shelf.count(name) for name in ("kept", "reused", "day/0 ü")] == [1, 2, 0]
+
+
+@rigged
+async def test_message_committed_in_a_closing_slot_does_not_block_the_receiver_of_an_earlier_one(rig, monkeypatch):
+    monkeypatch.setitem(courier.BUDGETS, "message", (128, 1))
+    receiving, sending = Gate(), Gate()
+
+    @rig.app.sharded(slots=1)
+    class Inbox(Counter):
+        @q.call(idempotent=True)
+        async def receive(self) -> None:
+            await receiving.wait()
+            await self.add(1)
+
+    class Sender(Counter):
+        @q.call(idempotent=True)
+        async def post(self, waits: bool = False) -> None:
+            if waits:
+                await sending.wait()
+            await self.send(Inbox.at("inbox").receive)
+
+    Staying, Leaving = (rig.app.sharded(slots=1)(type(name, (Sender,), {})) for name in ("Staying", "Leaving"))
+    await rig.start(remote=False)
+    await Staying.at("a").post()
+    await receiving.reached()
+    await Leaving.at("b").post()  # this message waits for the window of the receiver
+    late = asyncio.ensure_future(Leaving.at("b").post(True))
+    await sending.reached()
+    host = rig.worker.host
+    closed = host.close(host.owned["Leaving", 0], "moved", PATIENCE)
+    sending.open()
+    await asyncio.gather(late, closed)
+    receiving.open()
+    await Staying.at("a").post()
+    await until(Inbox.at("inbox").peek, 2)
+    await until(lambda: [backlog.running for backlog in host.courier._backlogs.values() if backlog.running], [])

@@ -2,13 +2,17 @@
 
 import asyncio
 import gc
+import itertools
+from unittest.mock import Mock
 
 import pytest
 
 import quorate.app as q
 from app.rig import PATIENCE, Gate, rigged, time_out, until
-from quorate import InvalidArgument, NoQuorum
+from quorate import InvalidArgument, NoQuorum, Overloaded, RequestTimeout, Unreachable
 from quorate.app.hosting.activation import Activation
+from quorate.app.state import cluster
+from quorate.app.state.store import Address
 
 
 class Plain(q.Component[str]):
@@ -123,3 +127,46 @@ async def test_call_takes_effect_once_if_its_slot_moves_during_the_load(rig):
     await rig.begin_hand_over()
     gate.open()
     assert [await call, await Cell.at("a", timeout=PATIENCE).add(10)] == [1, 11]
+
+
+@rigged
+async def test_call_with_a_short_timeout_starts_at_once_on_an_idle_key(rig):
+    gate = Gate()
+
+    @rig.app.sharded(slots=1)
+    class Cell(Plain):
+        @q.call(idempotent=True, timeout=PATIENCE)
+        async def add_patiently(self) -> int:
+            return await self.add(1)
+
+    await rig.start(tapped=True, remote=False)
+    await Cell.at("first", timeout=PATIENCE).add(1)
+    was_running = {}
+
+    async def load(address):
+        if address.key != b"first" and (activation := rig.worker.host.owned["Cell", 0].activations.get(address.key)):
+            was_running[address.key] = bool(activation.running())
+            await gate.wait()
+        return await rig.store.store.load(address)
+
+    rig.store.load = load
+    for number in itertools.count():  # on a slow machine, the time may be over before the call arrives
+        with pytest.raises((Overloaded, RequestTimeout, Unreachable)):
+            await Cell.at(str(number), timeout=0.015).add_patiently()
+        if was_running:
+            break
+    gate.open()
+    assert all(was_running.values())
+    assert await Cell.at(next(iter(was_running)).decode(), timeout=PATIENCE).add(10) == 11
+
+
+@rigged
+async def test_single_load_is_not_held_back_for_others(rig):
+    """Other users of an embedded node would wait with it, because they share its wake-up."""
+    store = cluster.ClusterStore(rig.space)
+    store._cork = Mock(wraps=store._cork)
+    loads = [store.load(Address("Cell", 0, b"%d" % number)) for number in range(cluster.BUSY_LOADS + 3)]
+    assert store._cork.begin.call_count == 3
+    assert set(await asyncio.gather(*loads)) == {(0, b"")}
+    await store.load(Address("Cell", 0, b"alone"))
+    assert store._cork.begin.call_count == 3

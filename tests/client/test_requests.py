@@ -129,21 +129,25 @@ def test_one_delivery_resumes_its_tasks_in_order(node: quorate.Node, debug: bool
     assert order == ["first", "second", "scheduled"]
 
 
-@pytest.mark.parametrize("debug", [False, True])
-def test_task_is_resumed_by_the_delivery_itself_unless_the_loop_is_debugged(node: quorate.Node, debug: bool) -> None:
+@pytest.mark.parametrize(("debug", "is_nestable"), [(False, False), (True, False), (False, True)])
+def test_task_is_resumed_by_the_delivery_itself_unless_the_loop_is_debugged_or_nestable(
+    node: quorate.Node, debug: bool, is_nestable: bool
+) -> None:
     def callback() -> str:
         """Return the name of the callback that the event loop is running."""
         handle = next(frame for frame in inspect.stack(0) if frame.function == "_run").frame.f_locals["self"]
         return str(getattr(handle._callback, "__name__", ""))
 
     async def main() -> str:
+        if is_nestable:
+            vars(asyncio.get_running_loop())["_nest_patched"] = True  # the mark of nest_asyncio
         async with connect(node) as client:
             held = HeldReplies(client)
             [task] = await held.start(callback)
             held.answer(node)
             return str(await task)
 
-    assert (asyncio.run(main(), debug=debug) == "deliver") is not debug
+    assert (asyncio.run(main(), debug=debug) == "deliver") is not (debug or is_nestable)
 
 
 def test_task_can_cancel_another_one_of_the_same_delivery(node: quorate.Node) -> None:

@@ -207,7 +207,9 @@ cdef class LoopAnswers:
         These requests share one message and one log sync. Sending them in smaller groups is no faster, although the cluster
         could start earlier.
         """
-        cdef bint at_once = not self.loop.get_debug()  # asyncio's warning about a slow callback should name the task
+        # asyncio's warning about a slow callback should name the task. With nest_asyncio, a task may run the loop again,
+        # which could then not call this function.
+        cdef bint at_once = not (self.loop.get_debug() or hasattr(self.loop, "_nest_patched"))
         cdef list replies = self.take_replies()
         self.thread, self.generation = PyThread_get_thread_ident(), generation
         self.delivering = len(replies)

@@ -71,9 +71,10 @@ cdef class Starter:
     cdef object loop, variables
     cdef object entered  # the task that asyncio takes for the current one, or None
     cdef bint is_series
+    cdef Deadlines preloads  # apart from those of calls, because each expiry of the timer checks all its deadlines
 
     def __init__(self, loop, variables):
-        self.loop, self.variables = loop, variables
+        self.loop, self.variables, self.preloads = loop, variables, Deadlines(loop)
 
     cdef void begin_series(self) noexcept:
         """Let the spare stay the current task between starts, until ``end_series``."""

@@ -11,6 +11,7 @@ cdef double FLOOD_PART = 0.2  # during a flood, a call may wait for this part of
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
 cdef double MESSAGE_CREDIT_SECONDS = 0.1  # and may save up this much
 cdef double PRELOAD_SECONDS = 0.02  # after this wait for its head, a call starts, so that its deadline is watched
+cdef double PRELOAD_TIMEOUT_MIN = 0.5  # a call with less time starts at once, or it might not start at all
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
 QUEUE_MAX, COMMITS_MAX, FLOOD_SHARE = QUEUE_SIZE_MAX, BATCHES_MAX, FLOOD_PART
@@ -74,7 +75,8 @@ cdef class BaseActivation:
             and self.may_start(invocation)
         )
         if is_prompt and invocation.is_transaction and not self.state.key.is_loaded and self.state.is_stored:
-            self.preload()
+            if invocation.start_by - invocation.arrived_at > PRELOAD_TIMEOUT_MIN:
+                self.preload()
         if is_prompt and eager and not self.is_preloading:
             return self.start(invocation)
         cdef list queue = self.waiting
@@ -100,11 +102,11 @@ cdef class BaseActivation:
         """Let the invocations wait for the head of the key, because one that starts without it needs a task."""
         self.is_preloading = self.state.key.preload(self._end_preload)
         if self.is_preloading:
-            self.deadlines.add(read_clock() + PRELOAD_SECONDS, BaseActivation._stop_waiting, self)
+            self.starter.preloads.add(read_clock() + PRELOAD_SECONDS, BaseActivation._stop_waiting, self)
 
     def _end_preload(self, future):
         self.state.key.end_preload(future)
-        self.deadlines.remove(self)
+        self.starter.preloads.remove(self)
         self._stop_waiting()
 
     def _stop_waiting(self):

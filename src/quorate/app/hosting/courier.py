@@ -158,7 +158,8 @@ class Courier:
     ) -> None:
         """Queue a due chore. ``receiver`` is the receiver of a message, if it is known."""
         if chore.owned.closing:
-            self._forget(chore)
+            if chore not in self._waiting:  # one that is in a queue leaves it in its turn, or with its slot
+                self._forget(chore)
         elif chore in self._running:
             self._running[chore] = True
         elif chore not in self._waiting and chore not in self._held:

@@ -57,6 +57,8 @@ SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The maximum number of transactions in flight. Further commits wait, and share the next one."""
+BUSY_LOADS: Final = 8
+"""With so many loads in flight, the further ones of a pass of the event loop wake the client's engine only once."""
 BUSY_COMMITS: Final = 16
 FULL_COMMITS: Final = 32
 LINGER_SECONDS: Final = 0.002
@@ -79,7 +81,7 @@ class ClusterStore(BaseClusterStore):
         super().__init__(client._core)
         self._client = client
         self._cork = Cork()
-        self._commits_in_flight = 0
+        self._loads = self._commits_in_flight = 0
         self._linger: asyncio.TimerHandle | None = None
         self._operations_max = client.capabilities.transaction_operations
         self.entries_max = self._operations_max - 2  # the claim and the head
@@ -91,9 +93,10 @@ class ClusterStore(BaseClusterStore):
     # Reading
 
     def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
-        """See :class:`StateStore`. The loads of one pass of the event loop wake the client's engine once."""
+        """See :class:`StateStore`."""
         future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
-        self._cork.begin()
+        if self._loads >= BUSY_LOADS:
+            self._cork.begin()
         try:
             self._client._runner.launch(self._load(address, future))
         finally:
@@ -104,6 +107,7 @@ class ClusterStore(BaseClusterStore):
     def _load(self, address: Address, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
         core = self._client._core
         name = _head_folder(core.prefix, address.component) + address.key
+        self._loads += 1
         try:
             row = yield from core.backend.get(name, False, self._timeout())
         except Exception as error:
@@ -112,6 +116,8 @@ class ClusterStore(BaseClusterStore):
         else:
             if not future.done():
                 future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
+        finally:
+            self._loads -= 1
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
         """See :class:`StateStore`."""
