@@ -6,6 +6,7 @@ import asyncio
 import gc
 import threading
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ import quorate
 import quorate.aio
 from node.clusters import until
 from quorate import ConfigError, InvalidArgument, op
+from quorate.mapping.follower import PrefixFollower
 from quorate.testing import ProcessCluster
 
 PATIENCE = 30.0
@@ -170,3 +172,14 @@ def test_mapping_survives_elections() -> None:
             client.put("config/m", b"%d" % number, timeout=PATIENCE)
             assert until(lambda number=number: settings.get("m") == number, PATIENCE)
             cluster.restart(leader)
+
+
+def test_closed_follower_ignores_a_read_that_was_under_way(threads: quorate.Client) -> None:
+    subscriber = Mock()
+    follower = PrefixFollower(threads._core, b"config/", Mock(), subscriber)
+    reading = follower._read()
+    answer = next(reading)
+    follower.close()
+    with pytest.raises(StopIteration):
+        reading.send(answer.wait(PATIENCE))
+    subscriber.apply.assert_not_called()

@@ -267,3 +267,18 @@ def test_readers_always_see_a_complete_ring(threads: quorate.Client) -> None:
             reader.join(30)
         assert not wrong
         assert until(lambda: names(live) == ["c0"], 20)
+
+
+def test_closed_ring_ignores_a_change_that_arrives_before_its_task_is_cancelled(client: Any, monkeypatch: Any) -> None:
+    member = client.group("cache").join("c1")
+    live = client.ring("cache")
+    follower = live._follower
+    task = follower._task
+    other = client.group("cache").join("c2")
+    assert until(lambda: names(live) == ["c1", "c2"], 20)
+    monkeypatch.setattr(follower, "_task", None)  # as if the background thread had not seen the cancellation yet
+    live.close()
+    member.leave()
+    assert until(lambda: task.done, 20)
+    assert names(live) == ["c1", "c2"]
+    other.leave()

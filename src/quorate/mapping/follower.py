@@ -112,6 +112,8 @@ class PrefixFollower:
 
     def _read(self, timeout: float | None = None) -> Flow[None]:
         rows, revision = yield from read_prefix(self._context, self._prefix, timeout)
+        if self.closed:  # an answer can overtake the end of the job
+            return
         changes = {key: KeyChange(None, revision) for key in self._known if key not in rows}
         changes.update((key, row) for key, row in rows.items() if self._known.get(key) != row.revision)
         self._report(changes, revision)

@@ -149,6 +149,8 @@ class RingFollower:
         return ring
 
     def _publish(self) -> None:
+        if self.closed:  # an answer can overtake the cancellation of the task
+            return
         old = self.ring
         new = self._follow_changes()
         self._changed.clear()
