@@ -116,7 +116,7 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
     monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "patches", ("new",))
     monkeypatch.setattr(Driver, "_transact", hold_patch)
     run = await world.start(lambda self, input: asyncio.gather(one(self, "a"), one(self, "b")))
-    await until(lambda: len(answers), 2)
+    await until(lambda: (len(answers), len(held)), (2, 1))  # or the next worker would be held instead
     await world.rig.crash(run)
     assert await run.result(timeout=PATIENCE) == [True, True]
 
