@@ -17,6 +17,7 @@ from quorate import (
     CallFailed,
     ConnectionLost,
     Indeterminate,
+    Overloaded,
     QuorateError,
     Unreachable,
 )
@@ -436,7 +437,7 @@ async def test_task_that_a_call_leaves_behind_is_an_ordinary_caller(rig, idempot
     timeout = 0.025
     while not tasks:
         timeout *= 2
-        with contextlib.suppress(Indeterminate, Unreachable):
+        with contextlib.suppress(Indeterminate, Overloaded, Unreachable):
             await Cart.at("own", timeout=timeout).spawn()
     await Cart.at("own").get()
     await asyncio.sleep(timeout)
