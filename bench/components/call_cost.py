@@ -3,7 +3,7 @@
 One caller process with 64 tasks calls one worker, whose state is in three nodes. The time is that of the two event
 loops' threads, which limit them. `call_floor.py` is the floor. With --before PYTHON, the build in that Python takes
 turns with this one. Each ratio is the median of the ratios of its rounds. Uses uvloop and pydantic if they are
-installed.
+installed; both Pythons must have the same versions.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import importlib.util
 import itertools
 import json
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -30,6 +31,7 @@ from quorate.testing import ProcessCluster
 
 SCRIPT: Final = BENCH / "call_cost.py"
 CALLERS: Final = 64
+LIBRARIES: Final = ("uvloop", "msgspec", "pydantic")
 HAS_PYDANTIC: Final = importlib.util.find_spec("pydantic") is not None
 CALLS: Final = {
     "stored call": 8000, "stored call, floor": 8000, "read": 16_000, "read, floor": 16_000,
@@ -122,6 +124,16 @@ async def call(url: str) -> None:
                 print(json.dumps([(b - a) / calls * 1e6 for a, b in zip(before, clocks(), strict=True)]), flush=True)
 
 
+def environment(python: str) -> str:
+    """Return the versions of all that decides the figures, except Quorate."""
+    program = (
+        "import importlib.metadata as metadata, platform; "
+        "versions = {package.name: package.version for package in metadata.distributions()}; "
+        "print('Python', platform.python_version(), *(f'{name} {versions.get(name)}' for name in %r))"
+    )
+    return subprocess.check_output([python, "-c", program % (LIBRARIES,)], text=True).strip()
+
+
 def measure(builds: dict[str, str], names: list[str], rounds: int) -> list[dict[str, dict[str, list[float]]]]:
     with contextlib.ExitStack() as stack:
         callers = {
@@ -181,5 +193,8 @@ def main() -> None:
         run(work(options.worker) if options.worker else call(options.caller))
         return
     builds = {"now": sys.executable} | ({"before": options.before} if options.before else {})
+    environments = {python: environment(python) for python in builds.values()}
+    if len(set(environments.values())) > 1:
+        parser.error(f"the builds would run under different conditions: {environments}; install the same versions")
     rounds = measure(builds, [name for name in CALLS if any(text in name for text in options.only)], options.rounds)
     print(json.dumps({"machine": machine(), "rounds": rounds}) if options.json else f"{machine()}\n\n{report(rounds)}")
