@@ -20,6 +20,7 @@ import pytest
 import quorate.app as q
 from app.frame_fuzzer import fuzz
 from app.rig import Counter, Gate, rigged, until
+from quorate import Unreachable
 from quorate.app.core._core import PART_BYTES
 from quorate.app.model.context import current
 from quorate.app.model.slots import claim_key
@@ -301,10 +302,53 @@ async def test_commit_does_not_wait_long_behind_a_transaction_that_hangs(rig, mo
     assert all(await asyncio.gather(*others))
 
 
+@rigged
+async def test_full_group_is_sent_to_an_idle_store_before_the_pass_of_the_loop_ends(rig, monkeypatch):
+    store, start, groups = cluster.ClusterStore(rig.space), cluster.ClusterStore._start, []
+    epoch = await rig.space.put(claim_key("Cell", 0), b"")
+
+    def commit(prefix, count):
+        keys = [b"%b %d" % (prefix, number) for number in range(count)]
+        return [store.commit(Commit(Address("Cell", 0, key), epoch, 0, b"head", [], False)) for key in keys]
+
+    await asyncio.gather(*commit(b"busy", 3))
+    monkeypatch.setattr(cluster.ClusterStore, "_start", lambda *given: (groups.append(len(given[1])), start(*given)))
+    commits = commit(b"next", 3 * cluster.FULL_COMMITS)
+    assert groups == [cluster.FULL_COMMITS]
+    assert all(await asyncio.gather(*commits))
+    assert groups == [cluster.FULL_COMMITS, 2 * cluster.FULL_COMMITS]
+
+
+@pytest.mark.parametrize("load_fails", [False, True])
+@rigged
+async def test_call_starts_without_the_head_if_its_load_takes_long(rig, monkeypatch, load_fails):
+    @rig.app.sharded(slots=1)
+    class Cell(q.Component[str]):
+        @q.call(idempotent=True)
+        async def add(self) -> int:
+            await self.state.put(total := await self.state.get(int, default=0) + 1)
+            return total
+
+    await rig.start()
+    await Cell.at("warm", timeout=60).add()
+    slow_load, activations = asyncio.Future(), rig.worker.host.owned["Cell", 0].activations
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.ClusterStore, "load", lambda store, address: slow_load)
+        call = asyncio.ensure_future(Cell.at("cold", timeout=60).add())
+        await until(lambda: b"cold" in activations and bool(activations[b"cold"]._running))  # its deadline is watched
+    assert not call.done()
+    if load_fails:
+        slow_load.set_exception(Unreachable("no node answers"))
+    else:
+        slow_load.set_result((0, b""))
+    assert await call == 1
+    assert await Cell.at("cold", timeout=60).add() == 2
+
+
 def test_child_process_does_not_repeat_the_message_ids_of_its_parent():
     program = (
-        "import os; from quorate.app.hosting.outbox import _new_id; _new_id(); child = os.fork(); "
-        "os.write(1, ''.join(_new_id() + ' ' for _ in range(80)).encode()); child and os.wait()"
+        "import os; from quorate.app.core._core import new_message_id as new_id; new_id(); child = os.fork(); "
+        "os.write(1, ''.join(new_id() + ' ' for _ in range(80)).encode()); child and os.wait()"
     )
     ids = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout.split()
     assert len(set(ids)) == 160

@@ -328,7 +328,7 @@ async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
     pulse = Mock()
     pulse.has_stalled.return_value = False
     receiver = dispatcher.RemoteDispatcher(
-        Mock(host=_core.BaseHost({}, None, _core.Starter(None, None))), pulse, Idle(None, None)
+        Mock(host=_core.BaseHost({}, None, None, _core.Starter(None, None), None)), pulse, Idle(None, None)
     )
 
     def lateness(seconds):

@@ -189,7 +189,7 @@ async def follow_the_plan(workers: set[str]) -> None:
 
 def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happened() -> None:
     async def call() -> None:
-        unused = Mock(host=BaseHost({}, None, Starter(None, None)))
+        unused = Mock(host=BaseHost({}, None, None, Starter(None, None), None))
         loop = asyncio.get_running_loop()
         server, peers = (
             Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, Mock(), connection)),

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 from quorate.app.core._core import BaseReference
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.methods import Method
-from quorate.errors import InvalidArgument, QuorateError
+from quorate.errors import QuorateError
 
-__all__ = ["Calls", "Reference", "add_reference", "reference_class", "target_of"]
+__all__ = ["Calls", "Reference", "add_reference", "reference_class"]
 
 
 class Calls(Protocol):
@@ -54,17 +54,6 @@ def _remote_method(method: Method) -> Callable[..., Any]:
     function = stream if method.is_stream else call
     function.__name__ = method.name
     return function
-
-
-def target_of(bound: Any) -> tuple[Reference, Method]:
-    """Return the parts of ``Account.at("ben").credit``. Raises InvalidArgument for anything else."""
-    reference = getattr(bound, "__self__", None)
-    if not isinstance(reference, Reference):
-        raise InvalidArgument(
-            f"cannot send to {bound!r}: pass the method of a reference without calling it, as in "
-            "self.send(Account.at(key).credit, 500)"
-        )
-    return reference, reference.definition.methods[bound.__name__]
 
 
 def add_reference(error: QuorateError, reference: Reference) -> None:

@@ -15,6 +15,7 @@
     invocation.pxi   the life of the call: one state machine, from its start to its answer
     messages.pxi     a message is recognized by its sequence number, and leaves a receipt
     values.pxi       its code reads the cached value, and its writes join the transaction
+    outbox.pxi       the messages that it sends join the transaction too, and later become calls
     results.pxi      a repeated call finds its first result
     commits.pxi      the changes make a new head, and wait for their commit
     groups.pxi       the commits of many keys share a transaction of the cluster
@@ -36,6 +37,7 @@ from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT
 from cpython.time cimport monotonic
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport strtoull
 from libc.string cimport memcpy
 from libcpp.algorithm cimport nth_element
 from libcpp.string cimport string
@@ -45,6 +47,7 @@ from quorate._csrc cimport xxh3_64
 
 import asyncio
 import itertools
+import os
 import time
 import types
 import typing
@@ -58,10 +61,10 @@ from quorate.app.model.clock import FOREVER_SECONDS, to_seconds
 from quorate.app.model.codec import ENCODING_ERRORS
 from quorate.app.model.headers import current_headers
 from quorate.app.model.variable import current
-from quorate.app.state.messages import PAIR_BYTES, message_name
+from quorate.app.state.messages import PAIR_BYTES, pair_name
 from quorate.app.transport.failures import encode_error
 from quorate.app.transport.wire import decode_messages, encode_message
-from quorate.errors import CallFailed, LimitExceeded, Overloaded, QuorateError, Rejected
+from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
 
@@ -85,6 +88,7 @@ include "values.pxi"
 include "results.pxi"
 include "invocation.pxi"
 include "messages.pxi"
+include "outbox.pxi"
 include "tasks.pxi"
 include "turns.pxi"
 include "dispatching.pxi"

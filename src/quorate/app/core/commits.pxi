@@ -3,6 +3,7 @@
 cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
+    SEQUENCE_DIGITS = 16
     CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
 
@@ -28,6 +29,25 @@ cdef bytes bytes_of(Head head):
         return ENCODE(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
     value, results = head.value, head.results
     return ENCODE((head.schema, value, results)) if value or results else b""
+
+
+cdef bytes message_name(bytes pair, uint64_t sequence):
+    cdef char[SEQUENCE_DIGITS] digits
+    cdef int at
+    for at in range(SEQUENCE_DIGITS):
+        digits[at] = (<const char *>b"0123456789abcdef")[(sequence >> 4 * (SEQUENCE_DIGITS - 1 - at)) & 15]
+    return pair + digits[:SEQUENCE_DIGITS]
+
+
+cpdef uint64_t sequence_of(bytes name) except? 0:
+    """Return the sequence number in the name of a message."""
+    cdef char *end = NULL
+    cdef uint64_t sequence = 0
+    if len(name) == PAIR_SIZE + SEQUENCE_DIGITS:
+        sequence = strtoull(<const char *>name + PAIR_SIZE, &end, 16)
+    if end != <const char *>name + len(name):
+        raise ValueError(f"{name!r} is not the name of a message")
+    return sequence
 
 
 cdef class BaseChanges:
@@ -57,6 +77,11 @@ cdef class BaseChanges:
     def add(self, Entry entry not None):
         """Write or delete an entry."""
         self.entries[entry.kind, entry.name] = entry
+
+    def remove_message(self, bytes name not None):
+        """Take a message out of the outbox, which must contain it."""
+        self.entries["message", name] = Entry("message", name, None)
+        self.delivered += 1
 
     @property
     def is_deletion(self):
@@ -101,12 +126,14 @@ cdef class BaseChanges:
     cdef apply_messages(self, object address, Head head):
         # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
         # with this name, whose component was removed, and would take lower ones for duplicates.
-        sequence = head.sent or (int(self.messages[0].sent_at * 1e6) if self.messages else 0)
+        cdef uint64_t sequence = head.sent or (max(int(self.messages[0].sent_at * 1e6), 0) if self.messages else 0)
+        cdef StoredMessage message
         series = self.fields.get("series", head.series)
         for message in self.messages:
             sequence += 1
-            name = message_name(address, message, sequence, series)
-            self.entries["message", name] = Entry("message", name, message.encode(), 0.0)  # due at once, by any clock
+            name = message_name(pair_name(address, message.component, message.key, message.place, series), sequence)
+            data = ENCODE(message) if message.signature else message.encode()
+            self.entries["message", name] = Entry("message", name, data, 0.0)  # due at once, by any clock
         self.fields["sent"] = sequence
         self.fields["unsent"] = head.unsent + len(self.messages) - self.delivered
 
@@ -170,6 +197,7 @@ cdef class BaseKeyState:
     cdef public list _loading  # set while a task loads the key: the futures of the other tasks that wait for that
     cdef public object _preload  # the future of a load for which no task waits
     cdef object store
+    cdef Rows rows  # kept for a cluster store
     cdef Window window
     cdef double sent_at
 
@@ -337,8 +365,8 @@ cdef class BaseKeyState:
         cdef Entry entry
         cdef bint is_timed = False
         for name, entry in entries.items():
-            is_timed = is_timed or entry.due is not None or entry.kind == "reminder"
-            if entry.kind not in ("message", "received"):
+            is_timed = is_timed or entry.due is not None or <str>entry.kind == "reminder"
+            if <str>entry.kind not in ("message", "received"):
                 continue
             if self._cache is None:
                 self._cache = {}
@@ -349,6 +377,21 @@ cdef class BaseKeyState:
                     del self._cache[next(iter(self._cache))]
         if is_timed:
             self.slot.written(self.address.key, entries.values(), True)
+
+    def _cached_messages(self, bytes start not None, bytes end not None):
+        """Return the committed messages in a range of names, in order. None means that only the store can tell."""
+        cdef list names = []
+        cdef Py_ssize_t count = 0
+        cdef Entry entry
+        if self._cache is None:
+            return None
+        for entry in self._cache.values():
+            if <str>entry.kind == "message":
+                count += 1
+                if start <= entry.name < end:
+                    names.append(entry.name)
+        names.sort()
+        return [self._cache["message", name] for name in names] if count == self.committed.unsent else None
 
     cpdef Entry in_memory(self, kind, name, bint pending=True):
         """Return an entry of the loaded key, or its pending deletion. None means that only the store can tell."""

@@ -20,12 +20,15 @@ cdef class BaseHost:
 
     cdef readonly dict owned
     cdef readonly dict _methods  # by path: the method, its line, and its outcomes
+    cdef readonly object trials
+    cdef dict message_lines  # by path
     cdef object held  # asks the session
-    cdef object incoming_class
+    cdef object incoming_class, delivery_class
     cdef Starter starter
 
-    def __init__(self, dict methods, incoming_class, Starter starter not None):
-        self.owned, self._methods, self.incoming_class, self.starter = {}, methods, incoming_class, starter
+    def __init__(self, dict methods, incoming_class, delivery_class, Starter starter not None, trials):
+        self.owned, self._methods, self.message_lines, self.starter, self.trials = {}, methods, {}, starter, trials
+        self.incoming_class, self.delivery_class = incoming_class, delivery_class
 
     def use_session(self, session):
         """Serve calls while this session is alive. None stops that."""
@@ -48,7 +51,13 @@ cdef class BaseHost:
             return None
         cdef BaseMethod method = served[0]
         cdef BaseInvocation incoming
-        if method.is_stream or call.id == 0 or (call.extra is not None and (<Extra?>call.extra).message):
+        cdef bytes message = b"" if call.extra is None else (<Extra?>call.extra).message
+        if len(message) > PAIR_SIZE and call.id and call.idempotency_key is not None:
+            if (line := self.message_lines.get(call.method)) is None:
+                line = self.message_lines[call.method] = self._message_line(method)
+            incoming = <BaseInvocation>new_instance(BaseDelivery, self.delivery_class)
+            (<BaseDelivery>incoming).accept_message(call, method, line, answer, arrived_at, self.trials)
+        elif message or method.is_stream or call.id == 0:
             incoming = self._new_invocation(call, method, served[1], answer, arrived_at)
         else:
             incoming = <BaseInvocation>new_instance(BaseInvocation, self.incoming_class)

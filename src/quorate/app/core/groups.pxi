@@ -2,7 +2,19 @@
 
 cdef object COMPARE = commands.compare, DO_PUT = commands.do_put, DO_DELETE = commands.do_delete
 
-GROUP_BYTES_MAX = 128 * 1024
+cdef enum:
+    FULL_GROUP = 32  # so many commits are worth a transaction of their own
+
+FULL_COMMITS, GROUP_BYTES_MAX = FULL_GROUP, 128 * 1024
+
+
+@cython.final
+@cython.no_gc
+cdef class Rows:
+    """What all commits of a key in one epoch have in common."""
+
+    cdef bytes fence, head_folder
+    cdef dict folders  # of its messages and receipts, by kind
 
 
 cdef class BaseClusterStore:
@@ -38,11 +50,9 @@ cdef class BaseClusterStore:
     cdef add(self, Commit commit, object waiter, bint has_waited):
         # A commit that has waited for the one before it is sent in the context of some other call.
         self._requests.append((commit, self.core.timeout if has_waited else self.timeout(), waiter))
-        if self._is_flush_due:
-            return
-        if self._transactions or self._is_busy:
+        if self._transactions or ((self._is_busy or self._is_flush_due) and len(self._requests) < FULL_GROUP):
             self._flush_soon()
-        else:  # a single commit does not wait for others
+        else:  # a single commit does not wait for others, and the disks write a full group while the next one forms
             self._flush()
 
     cpdef _flush_soon(self):
@@ -75,18 +85,32 @@ cdef class BaseClusterStore:
         cdef Commit commit
         cdef Address address
         cdef Entry entry
+        cdef Rows rows
         cdef double timeout = 0.0
         cdef bytes prefix = self.core.prefix
-        for request in group:
-            commit, timeout = request[0], max(timeout, <double>request[1])
-            address, data = commit.address, commit.head
-            head = head_folder(prefix, address.component) + address.key
-            conditions.append(fence(prefix, address.component, address.slot, commit.epoch))
+        for commit, seconds, waiter in group:
+            address, data, timeout = commit.address, commit.head, max(timeout, <double>seconds)
+            rows = (<BaseKeyState>waiter).rows if isinstance(waiter, BaseKeyState) else None
+            if rows is None:
+                rows = Rows.__new__(Rows)
+                rows.fence = fence(prefix, address.component, address.slot, commit.epoch)
+                rows.head_folder = head_folder(prefix, address.component)
+                if isinstance(waiter, BaseKeyState):
+                    (<BaseKeyState>waiter).rows = rows
+            head = rows.head_folder + address.key
+            conditions.append(rows.fence)
             conditions.append(COMPARE(head, "mod_revision", "==", commit.version))
             if data is not None:
                 writes.append(DO_PUT(head, data) if data else DO_DELETE(head))
             for entry in commit.entries:
-                row = prefix + entry_row(address, entry.kind, entry.name)
+                if <str>entry.kind in ("message", "received"):
+                    if rows.folders is None:
+                        rows.folders = {}
+                    if (folder := rows.folders.get(entry.kind)) is None:
+                        folder = rows.folders[entry.kind] = prefix + entry_row(address, entry.kind, b"")
+                    row = folder + entry.name
+                else:
+                    row = prefix + entry_row(address, entry.kind, entry.name)
                 writes.append(DO_DELETE(row) if entry.value is None else DO_PUT(row, encode_entry(entry)))
         return conditions, writes, timeout
 

@@ -23,16 +23,14 @@ cdef class BaseDelivery(BaseInvocation):
     cdef readonly object _trials
     cdef int64_t releases  # of the key, when the receipt was read
 
-    def __init__(
-        self, Call call not None, BaseMethod method not None, BaseLine line not None, send, double arrived_at, trials
-    ):
+    cdef accept_message(self, Call call, BaseMethod method, BaseLine line, object send, double arrived_at, trials):
         self.accept(call, method, line, send, arrived_at)
         self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
         self.limit = method.timeout or MESSAGE_LIMIT_SECONDS
         cdef double seconds = call.seconds
         self.start_by = arrived_at + max(seconds - <double>self.limit - ANSWER_MARGIN_SECONDS, seconds / 10)
         cdef bytes name = self.extra.message
-        self._pair, self._sequence = name[:PAIR_SIZE], int(name[PAIR_SIZE:], 16)
+        self._pair, self._sequence = name[:PAIR_SIZE], sequence_of(name)
         self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
         self._last, self._trials = NO_RECEIPT, trials
 
@@ -63,7 +61,8 @@ cdef class BaseDelivery(BaseInvocation):
         if key.releasing:
             key.releasing.discard(self._pair)
         receipt = Receipt(sequence, is_skipped, epoch, suspect, sender)
-        changes.entries["received", self._pair] = Entry("received", self._pair, receipt.encode())
+        data = ENCODE(receipt) if sender else receipt.encode()
+        changes.entries["received", self._pair] = Entry("received", self._pair, data)
         if sender is not None and (self._last.sender is None or key.releases != self.releases):
             self._add_sweep(key, changes)
 

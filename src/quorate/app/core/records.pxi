@@ -9,13 +9,13 @@ cdef extern from *:
     #include <structmember.h>
     typedef struct { PyObject_HEAD PyObject *slots[]; } Record;
     typedef Record AddressRecord, CallRecord, CallIdRecord, ClaimRecord, CommitRecord, EntryRecord, HeadRecord;
-    typedef Record ExtraRecord, ReceiptRecord, ReplyRecord, ResultRecord;
+    typedef Record ExtraRecord, ReceiptRecord, ReplyRecord, ResultRecord, StoredMessageRecord;
     static uint8_t ADDRESS[32], CALL[32], CALL_ID[32], CLAIM[32], COMMIT[32], ENTRY[32], HEAD[32], REPLY[32], RESULT[32];
-    static uint8_t EXTRA[32], RECEIPT[32];
+    static uint8_t EXTRA[32], MESSAGE[32], RECEIPT[32];
     #define slots_of(record) (((Record *)(record))->slots)
     #define slot_position(member) ((((PyMemberDescrObject *)(member))->d_member->offset - sizeof(Record)) / sizeof(void *))
     """
-    uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, EXTRA, HEAD, RECEIPT, REPLY, RESULT
+    uint8_t[32] ADDRESS, CALL, CALL_ID, CLAIM, COMMIT, ENTRY, EXTRA, HEAD, MESSAGE, RECEIPT, REPLY, RESULT
     uint8_t slot_position(object member)
     PyObject **slots_of(object record)
     object PyType_GenericAlloc(PyTypeObject *cls, Py_ssize_t items)
@@ -70,6 +70,12 @@ cdef extern from *:
         cdef object value "slots[RESULT[3]]", lowest "slots[RESULT[4]]", digest "slots[RESULT[5]]"
         cdef object request_digest "slots[RESULT[6]]", incarnation "slots[RESULT[7]]"
 
+    ctypedef class quorate.app.state.messages.StoredMessage [object StoredMessageRecord, check_size ignore]:
+        cdef object id "slots[MESSAGE[0]]", component "slots[MESSAGE[1]]", key "slots[MESSAGE[2]]"
+        cdef object place "slots[MESSAGE[3]]", method "slots[MESSAGE[4]]", arguments "slots[MESSAGE[5]]"
+        cdef object sent_at "slots[MESSAGE[6]]", headers "slots[MESSAGE[7]]", failures "slots[MESSAGE[8]]"
+        cdef object error "slots[MESSAGE[9]]", is_overtaken "slots[MESSAGE[10]]", signature "slots[MESSAGE[11]]"
+
 
 cdef find_slots(object cls, uint8_t *positions):
     for index, name in enumerate(cls.__struct_fields__[:32]):
@@ -90,6 +96,7 @@ find_slots(Head, HEAD)
 find_slots(Receipt, RECEIPT)
 find_slots(Reply, REPLY)
 find_slots(Result, RESULT)
+find_slots(StoredMessage, MESSAGE)
 
 cdef dict HEAD_POSITIONS = {name: HEAD[index] for index, name in enumerate(Head.__struct_fields__)}
 

@@ -53,7 +53,7 @@ cdef class BaseMethod:
     cdef public str kind, path
     cdef public object component, name, timeout, function, signature
     cdef public list keywords, _names
-    cdef public bint is_read, is_cast, is_stream, is_exactly_once
+    cdef public bint is_read, is_cast, is_stream, is_exactly_once, _has_records
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
 
     def encode_arguments(self, tuple arguments, dict named):
@@ -71,6 +71,15 @@ cdef class BaseMethod:
         if len(data) > ARGUMENTS_SIZE_MAX:
             raise self._too_long(len(data))
         return data
+
+    cpdef bytes encode_message(self, tuple arguments, dict named):
+        """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
+        cdef bytes data = self.pack(arguments, named)
+        try:
+            decoded = self._decode_exact(data)
+        except msgspec.DecodeError:
+            decoded = self.decode_arguments(data)
+        return self._without_dropped(data, decoded, self._bind(arguments, named)) if self._has_records else data
 
     def decode_result(self, data):
         """Decode a result into the annotated type. Raises CallFailed otherwise, because the method has run."""
@@ -130,3 +139,14 @@ cdef class BaseReference:
     cdef inline void aim(self, definition, caller, key, slot, double timeout, idempotency_key) noexcept:
         self.definition, self.caller, self.key, self.slot = definition, caller, key, slot
         self.timeout, self.idempotency_key = timeout, idempotency_key
+
+
+cpdef tuple target_of(bound):
+    """Return the reference and the method of ``Account.at("ben").credit``. Raises InvalidArgument for anything else."""
+    reference = getattr(bound, "__self__", None)
+    if not isinstance(reference, BaseReference):
+        raise InvalidArgument(
+            f"cannot send to {bound!r}: pass the method of a reference without calling it, as in "
+            "self.send(Account.at(key).credit, 500)"
+        )
+    return reference, (<BaseReference>reference).definition.methods[bound.__name__]

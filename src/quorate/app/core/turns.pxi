@@ -81,14 +81,18 @@ cdef class BaseActivation:
             return self.start(invocation)
         cdef list queue = self.waiting
         invocation.is_prompt, invocation.busy_seconds = is_prompt, 0.0
-        if not is_prompt and not (
+        cdef bint is_message = invocation.kind == "message"
+        if is_message and not is_prompt:
+            if len(self.messages or ()) >= QUEUE_SIZE_MAX or invocation.start_by < self._review_at:
+                self._admit(invocation)
+        elif not is_prompt and not (
             line.durations.negligible  # the usual case on a hot key, for which there is nothing to estimate
             and not (line.pace or self._queued_seconds)
             and len(queue) < QUEUE_SIZE_MAX
             and self._review_at <= invocation.arrived_at + invocation.timeout * FLOOD_PART
         ):
             self._admit(invocation)
-        if invocation.kind == "message":
+        if is_message:
             queue = self.messages = self.messages or []
         queue.append(invocation)
         if invocation.chain:

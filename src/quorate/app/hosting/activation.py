@@ -10,8 +10,8 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import Any, Final, final
 
-from quorate.app.core._core import InThisTask
-from quorate.app.hosting import outbox, reminders
+from quorate.app.core._core import InThisTask, new_message
+from quorate.app.hosting import reminders
 from quorate.app.hosting.facilities import Facilities
 from quorate.app.hosting.invocation import Invocation, Refused, Work
 from quorate.app.hosting.key_queue import KeyQueue
@@ -228,8 +228,7 @@ class Activation(KeyQueue):
     def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> Awaitable[None]:
         """See :meth:`Component.send`."""
         self.state.attempted_writes += 1
-        now = self.facilities.runtime.clock.now()
-        return self.state.send(outbox.new_message(self.owned.definition, method, arguments, named, now))
+        return self.state.send(new_message(self.state, method, arguments, named))
 
     # Ending
 

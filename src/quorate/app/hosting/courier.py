@@ -140,7 +140,7 @@ class Courier:
             if is_certain and entry.kind == "reminder":
                 self.agenda.discard(chore)
                 self.agenda.failures.pop(chore, None)
-                self._facilities.problems.remove(owned, key, self._action(chore))
+                self._remove_problem(chore)
                 if entry.name == RUNNING:
                     continue
             if entry.due is None or chore == previous or self.agenda.is_pausing(chore):
@@ -223,10 +223,7 @@ class Courier:
         self._is_advance_due = False
         for (task, _), backlog in self._backlogs.items():
             for _ in range(PASS_CHORES):
-                # Half of the store's window is reserved for calls. Each backlog may still run a few chores, which wake
-                # it when they finish.
-                is_store_busy = 2 * self._store.requests >= self._store.size
-                if not backlog.can_start or (is_store_busy and 8 * backlog.running >= self._store.size):
+                if not backlog.can_start or self._must_spare_store(backlog):  # a running chore will wake it
                     break
                 queue, chore = backlog.start()
                 del self._waiting[chore]
@@ -258,6 +255,10 @@ class Courier:
         began, backlog = time.monotonic(), queue.backlog
         try:
             verdict = Done() if chore.owned.closing else await self._attempt(task, queue, chore)
+            while task == "message" and self._may_go_on(verdict, queue, chore):
+                self._resize_window(queue, verdict, time.monotonic() - began)
+                self._running[chore], began = False, time.monotonic()
+                verdict = await self._attempt(task, queue, chore)
         except QuorateError as error:
             verdict = Prevented(error)
         except Exception as error:  # a custom store may raise anything
@@ -271,16 +272,35 @@ class Courier:
                 self._loop.call_later(self._paced_until - now, self._free, backlog)
             else:
                 backlog.starting -= 1
-        if isinstance(queue.receiver, Address):
-            if now - began >= WINDOW_SECONDS:
-                queue.window = max(queue.window // 2, 1)
-            elif isinstance(verdict, Done):
-                queue.window = min(2 * queue.window, WINDOW_MAX)
+        self._resize_window(queue, verdict, now - began)
         if not isinstance(verdict, Routed):
             self._urgent.discard(chore)
         self._follow(verdict, task, queue, chore, is_due_again)
         backlog.finish(queue)
         self._wake()
+
+    def _may_go_on(self, verdict: Verdict, queue: Queue, chore: Chore) -> bool:
+        """Return whether a pair would be the next to start anyway, so that it need not pass through its backlog."""
+        backlog = queue.backlog
+        has_more = isinstance(verdict, Done) and (verdict.has_more or self._running[chore])
+        is_in_turn = chore in self._starting and not (
+            queue.waiting or queue.obstacle or backlog.has_ready or backlog.is_missing
+        )
+        is_usual = not (chore.owned.closing or queue.failures or self._held or self._urgent or self.agenda.failures)
+        return has_more and is_in_turn and is_usual and not self._must_spare_store(backlog)
+
+    def _must_spare_store(self, backlog: Backlog) -> bool:
+        """Half of the store's window is reserved for calls. Each backlog may still run a few chores."""
+        return 2 * self._store.requests >= self._store.size and 8 * backlog.running >= self._store.size
+
+    @staticmethod
+    def _resize_window(queue: Queue, verdict: Verdict, seconds: float) -> None:
+        if not isinstance(queue.receiver, Address):
+            return
+        if seconds >= WINDOW_SECONDS:
+            queue.window = max(queue.window // 2, 1)
+        elif isinstance(verdict, Done):
+            queue.window = min(2 * queue.window, WINDOW_MAX)
 
     async def _attempt(self, task: Task, queue: Queue, chore: Chore) -> Verdict:
         if chore.kind == "reminder":
@@ -305,12 +325,12 @@ class Courier:
                 self.agenda.add(chore, verdict.due)
             if isinstance(verdict, Done) or chore.kind not in ("message", "reminder"):
                 self.agenda.failures.pop(chore, None)
-                self._facilities.problems.remove(chore.owned, chore.key, self._action(chore, queue))
+                self._remove_problem(chore, queue)
                 queue.failures = 0
             if is_due_again or (isinstance(verdict, Done) and verdict.has_more):
                 self.take(chore, receiver)
         elif isinstance(verdict, Routed):
-            self._facilities.problems.remove(chore.owned, chore.key, self._action(chore))
+            self._remove_problem(chore)
             self.take(chore, verdict.receiver, has_failed=verdict.has_failed, is_new=False)
         elif isinstance(verdict, Absent):
             if chore not in self._held and (parked := self._enqueue("route", verdict.slot_id[0], verdict, chore)):
@@ -332,6 +352,10 @@ class Courier:
         self.agenda.add(chore, retry_at)
         action = self._action(chore, queue)
         self._facilities.problems.add(chore.owned, chore.key, action, error, failures=failures, retry_at=retry_at)
+
+    def _remove_problem(self, chore: Chore, queue: Queue | None = None) -> None:
+        if not self._facilities.problems.is_empty:  # making the label takes time
+            self._facilities.problems.remove(chore.owned, chore.key, self._action(chore, queue))
 
     def _action(self, chore: Chore, queue: Queue | None = None) -> str:
         """Return the label of a chore in ``quorate app status``."""

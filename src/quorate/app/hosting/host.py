@@ -74,6 +74,7 @@ class Host(BaseHost):
     """Serves the calls for the slots in ``owned``."""
 
     owned: dict[SlotId, OwnedSlot]
+    trials: Trials
 
     def __init__(
         self,
@@ -93,7 +94,8 @@ class Host(BaseHost):
             for name, definition in definitions.items()
             for method in definition.methods.values()
         }
-        super().__init__(methods, Incoming, facilities.tasks.starter)
+        trials = Trials(self.is_alive, facilities.deadlines)
+        super().__init__(methods, Incoming, Delivery, facilities.tasks.starter, trials)
         self._slot_listeners: list[Callable[[SlotId], None]] = []
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""
@@ -105,7 +107,6 @@ class Host(BaseHost):
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
         self.outbox: Final = Outbox(definitions, watcher.table, caller, facilities.problems)
         self.courier: Final = Courier(facilities, watcher, storage.window, self.outbox, self._remind)
-        self.trials: Final = Trials(self.is_alive, facilities.deadlines)
         self._table = watcher.table
         self._storage = storage
         self._caller = caller
@@ -131,15 +132,15 @@ class Host(BaseHost):
     def _new_invocation(
         self, call: Call, method: Method, line: Line, answer: SendAnswer, arrived_at: float
     ) -> Incoming:
-        """Return the invocation of a cast, a stream or a message."""
+        """Return the invocation of a cast, a stream or the step of a workflow."""
         if not call.id:
             return Cast(call, method, line, self.cast_not_run, arrived_at)
-        if call.idempotency_key is None or call.extra is None or not call.extra.message:
+        if call.idempotency_key is None or call.extra is None or call.extra.message != STEP:
             return (Stream if method.is_stream else Incoming)(call, method, line, answer, arrived_at)
-        line = line.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
-        if call.extra.message == STEP:
-            return StepCall(call, method, line, answer, arrived_at, self.trials, self._table)
-        return Delivery(call, method, line, answer, arrived_at, self.trials)
+        return StepCall(call, method, self._message_line(method), answer, arrived_at, self.trials, self._table)
+
+    def _message_line(self, method: Method) -> Line:
+        return self.facilities.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
 
     def is_crowded(self, call: Call) -> bool:
         """Return whether many invocations of a call's key wait for the next pass of the event loop."""

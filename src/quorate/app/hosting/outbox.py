@@ -11,30 +11,27 @@ first told to skip the number. An operator can therefore retry the message witho
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Mapping
-from typing import Any, Final, final
+from typing import Final, final
 
 import msgspec
 
 from quorate.app.calling.caller import Caller
-from quorate.app.calling.reference import target_of
-from quorate.app.core._core import MESSAGE_SECONDS
+from quorate.app.core._core import calls_of_messages
 from quorate.app.hosting.chores import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
 from quorate.app.hosting.problems import Problems
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry, backoff
-from quorate.app.model.slots import Claim, Slot, place_of
+from quorate.app.model.slots import Claim, Slot
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
-from quorate.app.state.messages import StoredMessage, sequence_of
+from quorate.app.state.messages import StoredMessage
 from quorate.app.state.store import Address, Entry
-from quorate.app.transport.wire import Call, Extra
+from quorate.app.transport.wire import Call
 from quorate.client.keys import prefix_end
 from quorate.errors import (
     CallFailed,
-    ConfigError,
     Indeterminate,
     InvalidArgument,
     Moved,
@@ -43,52 +40,15 @@ from quorate.errors import (
     Unreachable,
 )
 
-__all__ = ["Outbox", "new_message", "receiver_of"]
+__all__ = ["Outbox", "receiver_of"]
 
 RETRY: Final = Retry()
 """The policy of a method that declares none."""
-WAIT_SECONDS: Final = 30.0
-"""How long an attempt waits for its answer beyond the time limit of the method."""
 BATCH_MESSAGES: Final = 64
-BATCH_BYTES: Final = 1 << 20
 ERROR_MAX: Final = 500
-ID_BYTES: Final = 12
 
 _decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
 _decode_is_skipped: Final = msgspec.msgpack.Decoder(bool).decode
-_unused_ids: Final[list[str]] = []
-os.register_at_fork(after_in_child=_unused_ids.clear)
-
-
-def _new_id() -> str:
-    """Return a random id. Many are drawn at a time, because each draw is a system call."""
-    try:
-        return _unused_ids.pop()
-    except IndexError:
-        _unused_ids.extend(os.urandom(256 * ID_BYTES).hex(" ", ID_BYTES).split())
-        return _new_id()
-
-
-def new_message(
-    sender: Definition, target: object, arguments: tuple[Any, ...], named: dict[str, Any], now: float
-) -> StoredMessage:
-    """Return the message for a call of ``self.send()``. Raises if it could never be delivered."""
-    reference, method = target_of(target)
-    if sender.state != "store":
-        raise ConfigError(f"{sender.name} has state={sender.state!r}, but only state='store' has an outbox")
-    if not method.is_exactly_once:
-        raise InvalidArgument(f"cannot send to {method.shown}: declare it with @call(idempotent=True)")
-    if reference.definition.app.name != sender.app.name:
-        raise InvalidArgument(
-            f"cannot send to {reference!r} of the app {reference.definition.app.name}: call it instead"
-        )
-    if reference.idempotency_key is not None:
-        raise InvalidArgument(f"a message to {reference!r} takes effect once anyway: remove idempotency_key=")
-    data = method.encode_message(arguments, named)  # the sender can still undo its part
-    return StoredMessage(
-        _new_id(), method.component, reference.key, place_of(reference.slot), method.name, data, now,
-        sender.extensions.outgoing_headers(), signature=method.signature,
-    )  # fmt: skip
 
 
 def receiver_of(entry: Entry) -> Address:
@@ -201,33 +161,13 @@ class Outbox:
     ) -> list[Call]:  # fmt: skip
         """Return the calls for the leading messages that can be sent as one batch."""
         definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
-        keeps_order = self._table.workers[owner.worker].orders_messages
-        calls: list[Call] = []
-        extras: list[Extra] = []
-        after = size = 0
-        for entry, message in zip(entries, messages, strict=False):
-            method = definition.methods.get(message.method)
-            size += len(message.arguments)
-            if method is None or (calls and not (keeps_order and size <= BATCH_BYTES and not message.failures)):
-                break
-            if definition.extensions.observers:
+        if not self._table.workers[owner.worker].orders_messages:
+            messages = messages[:1]
+        inherited_until = max(math.nextafter(since, -math.inf), lost_at)
+        calls = calls_of_messages(entries, messages, definition.methods, receiver.slot, sender, inherited_until, RETRY)
+        if definition.extensions.observers:
+            for message in messages[: len(calls)]:
                 definition.extensions.late("message", definition.name, now - message.sent_at)
-            attempts = (method.retry or RETRY).attempts
-            skip = attempts is not None and message.failures >= attempts
-            extra = Extra(message.headers, method.retention, b"", entry.name, skip, after, sender=sender)
-            if message.sent_at < since or message.sent_at <= lost_at:
-                extras.append(extra)
-            seconds = (method.timeout or MESSAGE_SECONDS) + WAIT_SECONDS
-            call = Call(
-                0, method.path, message.key, receiver.slot, 0, seconds, message.arguments, (), (message.id, 0, 0),
-                extra, 0.0, 0, message.signature,
-            )  # fmt: skip
-            calls.append(call)
-            after = sequence_of(entry.name)
-            if message.failures:  # it will probably fail again, so sending the others would be wasted
-                break
-        for number, extra in enumerate(reversed(extras), 1):
-            extra.inherited = number
         return calls
 
     def _judge(

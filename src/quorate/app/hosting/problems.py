@@ -147,6 +147,11 @@ class Problems:
             if problem.action == "health"
         }
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no problem to remove."""
+        return not self._problems
+
     def remove(self, owned: OwnedSlot, key: bytes, action: str) -> None:
         """Remove a problem, if there is one, because the action has succeeded."""
         if self._problems:  # usually empty

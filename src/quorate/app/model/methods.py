@@ -244,7 +244,7 @@ class Method(BaseMethod):
         self.signature = signature_of(described, codec)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
-        self._has_records: Final = any(map(is_record, classes))
+        self._has_records = any(map(is_record, classes))
         self._has_factories: Final = any(
             one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
         )
@@ -293,14 +293,14 @@ class Method(BaseMethod):
             "store the data elsewhere and pass a reference to it"
         )
 
-    def encode_message(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
-        data = self.encode_arguments(arguments, named)
-        decoded = self.decode_arguments(data)
-        may_differ = self._has_records and not is_equal(decoded, self._bind(arguments, named))
-        if may_differ and (dropped := dropped_arguments(self._names, decoded, data)):  # the fields of a subclass
+    def _without_dropped(self, data: bytes, decoded: tuple[Any, ...], arguments: tuple[Any, ...]) -> bytes:
+        """Return the arguments of a message without the fields that only a subclass has.
+
+        The message would otherwise wait forever for a version that takes them.
+        """
+        if not is_equal(decoded, arguments) and (dropped := dropped_arguments(self._names, decoded, data)):
             self._warn_of_dropped(dropped)
-            return self.encode(decoded)  # or the message would wait forever for a version that takes them
+            return self.encode(decoded)
         return data
 
     def encode_broadcast(self, value: Any) -> bytes:

@@ -26,11 +26,6 @@ class Changes(BaseChanges):
 
     __slots__ = ()
 
-    def remove_message(self, name: bytes) -> None:
-        """Take a message out of the outbox, which must contain it."""
-        self.add(Entry("message", name, None))
-        self.delivered += 1
-
     def erase(self, head: Head) -> None:
         """Erase the key, and what these changes have written so far except messages; see ``erasure.py``."""
         generations = (*(head.generations or {}).values(), *self.generations.values())

@@ -28,7 +28,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core._core import GROUP_BYTES_MAX, BaseClusterStore
+from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
 from quorate.app.model.slots import Slot, SlotId, claim_key
 from quorate.app.state.backward import read_backward
 from quorate.app.state.reserve import commit_with_reserve, warn_full
@@ -60,7 +60,6 @@ TRANSACTIONS_MAX: Final = 32
 BUSY_LOADS: Final = 8
 """With so many loads in flight, the further ones of a pass of the event loop wake the client's engine only once."""
 BUSY_COMMITS: Final = 16
-FULL_COMMITS: Final = 32
 LINGER_SECONDS: Final = 0.002
 """A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
 ones wait until those have ended, until they are FULL_COMMITS, or for this long."""

@@ -80,7 +80,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_erasing: bool = False
     """Whether the stored reminders and set-aside messages are those of an earlier incarnation. Implies has_bundle."""
     series: int = 0
-    """A random number for the sequence numbers since ``sent`` was last 0; see ``message_name``."""
+    """A random number for the sequence numbers since ``sent`` was last 0; see ``pair_name``."""
     written_by: float = 0.0
     """An upper bound on the time of the last write, if the component has ``expire=``. 0 means unknown."""
     indexed: tuple[bytes, ...] = ()

@@ -241,10 +241,8 @@ class KeyState(BaseKeyState):
     async def scan(self, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """Return committed entries; see :meth:`StateStore.scan`."""
         await self.load()
-        if kind == "message" and self._cache is not None:
-            names = [name for cached, name in self._cache if cached == kind]
-            if len(names) == self.committed.unsent:
-                return [self._cache[kind, name] for name in sorted(names) if start <= name < end][:limit]
+        if kind == "message" and (entries := self._cached_messages(start, end)) is not None:
+            return entries[:limit]
         return await self.slot.storage.read(self.slot.storage.store.scan(self.address, kind, start, end, limit))
 
     # Writing

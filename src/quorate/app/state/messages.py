@@ -1,7 +1,7 @@
 """The stored form of the messages that components send. Pure.
 
-A message is an entry of its sender. Its name is the id of the pair of sender and receiver, and then a sequence number,
-so the messages of a pair are sorted in the order in which they were sent.
+A message is an entry of its sender. Its name is the id of the pair of sender and receiver, and then a sequence number
+in 16 hexadecimal digits, so the messages of a pair are sorted in the order in which they were sent.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from quorate.app.model.call_id import fingerprint
 from quorate.app.model.slots import Slot, place_of
 from quorate.app.state.store import Address
 
-__all__ = ["PAIR_BYTES", "Receipt", "StoredMessage", "message_name", "sequence_of"]
+__all__ = ["PAIR_BYTES", "Receipt", "StoredMessage", "pair_name"]
 
 PAIR_BYTES: Final = 32
 
@@ -62,20 +62,11 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return _encode(self if self.sender else msgspec.structs.astuple(self)[: 4 if self.epoch else 2])
 
 
-def message_name(sender: Address, message: StoredMessage, sequence: int, series: int = 0) -> bytes:
-    """Return the name of a message's entry. It does not depend on the number of slots.
+@functools.lru_cache(maxsize=1024)
+def pair_name(sender: Address, component: str, key: bytes, place: str, series: int) -> bytes:
+    """Return the id of a pair. It does not depend on the number of slots.
 
     A key that has forgotten its sequence number begins another ``series``, so its earlier receipts do not apply.
     """
-    return b"%b%016x" % (_pair(sender, message.component, message.key, message.place, series), sequence)
-
-
-@functools.lru_cache(maxsize=1024)
-def _pair(sender: Address, component: str, key: bytes, place: str, series: int) -> bytes:
     parts = (sender.component, sender.key, place_of(sender.slot), component, key, place)
     return (fingerprint(*parts, series) if series else fingerprint(*parts)).encode()
-
-
-def sequence_of(name: bytes) -> int:
-    """Return the sequence number in the name of a message."""
-    return int(name[PAIR_BYTES:], 16)

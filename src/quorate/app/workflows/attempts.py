@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS
-from quorate.app.hosting.outbox import RETRY, WAIT_SECONDS
+from quorate.app.core._core import MESSAGE_SECONDS, WAIT_SECONDS
+from quorate.app.hosting.outbox import RETRY
 from quorate.app.hosting.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
 from quorate.app.hosting.trials import next_step, worker_lost
 from quorate.app.model.call_id import fingerprint

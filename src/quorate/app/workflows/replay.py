@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple, NoReturn, final
 
 import msgspec
 
-from quorate.app.calling.reference import Calls, Reference, target_of
+from quorate.app.calling.reference import Calls, Reference
+from quorate.app.core._core import target_of
 from quorate.app.model.call_id import fingerprint
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
