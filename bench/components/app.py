@@ -32,6 +32,7 @@ from typing import Any, Final
 import quorate.app as q
 from common.output import machine, table
 from common.processes import BENCH, child, processor_seconds, receive, resident_bytes, send
+from common.pythons import comparable_python
 from peers.private_network import is_isolated, isolate_network
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
@@ -573,7 +574,9 @@ def main() -> None:
         parser.add_argument("--keys", type=int, default=100_000, help="active keys when measuring memory")
         parser.add_argument("--distance", type=float, help="only measure moves, and add these seconds to each request")
         parser.add_argument("--json", action="store_true")
-        parser.add_argument("--before", metavar="PYTHON", help="only measure calls, next to another build")
+        parser.add_argument(
+            "--before", type=comparable_python, metavar="PYTHON", help="only measure calls, next to another build"
+        )
         parser.add_argument(
             "--ray", action="store_true", help="also measure Ray's actors; all runs in a private network"
         )

@@ -20,6 +20,7 @@ from typing import Any
 import quorate.aio
 import quorate.app as q
 from common.processes import BENCH, child, receive, send
+from common.pythons import comparable_python
 
 VARIANTS = ("plain", "unused", "metrics", "middleware")
 """In "unused", the app declares a codec, an error and a lifespan that the call does not need."""
@@ -72,7 +73,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("variants", nargs="*", default=VARIANTS, help=", ".join(VARIANTS))
     parser.add_argument("--rounds", type=int, default=200)
-    parser.add_argument("--before", metavar="PYTHON")
+    parser.add_argument("--before", type=comparable_python, metavar="PYTHON")
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not set(options.variants) <= set(VARIANTS):

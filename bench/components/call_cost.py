@@ -15,7 +15,6 @@ import importlib.util
 import itertools
 import json
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -26,12 +25,12 @@ import quorate.aio
 import quorate.app as q
 from common.output import machine, table
 from common.processes import BENCH, child, receive, send
+from common.pythons import comparable_python
 from components.call_floor import connect_to_floor, serve_floor
 from quorate.testing import ProcessCluster
 
 SCRIPT: Final = BENCH / "call_cost.py"
 CALLERS: Final = 64
-LIBRARIES: Final = ("uvloop", "msgspec", "pydantic")
 HAS_PYDANTIC: Final = importlib.util.find_spec("pydantic") is not None
 CALLS: Final = {
     "stored call": 8000, "stored call, floor": 8000, "read": 16_000, "read, floor": 16_000,
@@ -124,16 +123,6 @@ async def call(url: str) -> None:
                 print(json.dumps([(b - a) / calls * 1e6 for a, b in zip(before, clocks(), strict=True)]), flush=True)
 
 
-def environment(python: str) -> str:
-    """Return the versions of all that decides the figures, except Quorate."""
-    program = (
-        "import importlib.metadata as metadata, platform; "
-        "versions = {package.name: package.version for package in metadata.distributions()}; "
-        "print('Python', platform.python_version(), *(f'{name} {versions.get(name)}' for name in %r))"
-    )
-    return subprocess.check_output([python, "-c", program % (LIBRARIES,)], text=True).strip()
-
-
 def measure(builds: dict[str, str], names: list[str], rounds: int) -> list[dict[str, dict[str, list[float]]]]:
     with contextlib.ExitStack() as stack:
         callers = {
@@ -179,7 +168,9 @@ def report(rounds: list[dict[str, dict[str, list[float]]]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--before", metavar="PYTHON", help="also measure the build in this Python")
+    parser.add_argument(
+        "--before", type=comparable_python, metavar="PYTHON", help="also measure the build in this Python"
+    )
     parser.add_argument(
         "--only", nargs="+", default=[""], help="measure only the cases that contain one of these texts"
     )
@@ -193,8 +184,5 @@ def main() -> None:
         run(work(options.worker) if options.worker else call(options.caller))
         return
     builds = {"now": sys.executable} | ({"before": options.before} if options.before else {})
-    environments = {python: environment(python) for python in builds.values()}
-    if len(set(environments.values())) > 1:
-        parser.error(f"the builds would run under different conditions: {environments}; install the same versions")
     rounds = measure(builds, [name for name in CALLS if any(text in name for text in options.only)], options.rounds)
     print(json.dumps({"machine": machine(), "rounds": rounds}) if options.json else f"{machine()}\n\n{report(rounds)}")

@@ -25,6 +25,7 @@ from typing import Any, Final
 import quorate.app as q
 from common.output import machine, table
 from common.processes import BENCH, child, receive, resident_bytes
+from common.pythons import comparable_python
 from quorate.app.state.store import Address
 from quorate.testing import ProcessCluster
 
@@ -216,7 +217,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=cases, default=cases, help="measure only these cases")
     parser.add_argument("--counts", nargs="+", type=int, default=[4000, 100_000], help="how many keys create work")
-    parser.add_argument("--before", metavar="PYTHON", help="also measure the build in this Python")
+    parser.add_argument(
+        "--before", type=comparable_python, metavar="PYTHON", help="also measure the build in this Python"
+    )
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()

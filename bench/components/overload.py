@@ -26,6 +26,7 @@ import quorate.aio
 import quorate.app as q
 from common.output import machine, pyplot, save_plot, table
 from common.processes import BENCH, child, receive, send
+from common.pythons import comparable_python
 from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.store import Commit
 from quorate.testing import ProcessCluster
@@ -243,7 +244,9 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES), help="measure only these cases")
     parser.add_argument("--loads", nargs="+", type=float, default=LOADS, help="multiples of the capacity")
     parser.add_argument("--seconds", type=float, default=12.0, help="the length of a flood")
-    parser.add_argument("--before", metavar="PYTHON", help="also measure the build in this Python")
+    parser.add_argument(
+        "--before", type=comparable_python, metavar="PYTHON", help="also measure the build in this Python"
+    )
     parser.add_argument("--plot", type=Path, metavar="FILE.svg")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--worker", help=argparse.SUPPRESS)

@@ -90,7 +90,7 @@ def test_missing_programs_are_named_with_an_install_command(tmp_path):
         (["--peers", "nonsense"], 1, "unknown peer 'nonsense': expected one of "),
         (["--rows", "nonsense"], 1, "unknown row 'nonsense': expected one of "),
         (["--rounds", "0"], 2, "invalid --rounds 0: expected a positive number"),
-        (["--before", "nonsense"], 2, "invalid --before 'nonsense': expected a Python"),
+        (["--before", "nonsense"], 2, "--before: 'nonsense' is not a program: expected a Python"),
         (["--round-trip", "1", "--peers", "quorate"], 1, "--round-trip needs user namespaces"),
     ],
 )
@@ -99,6 +99,17 @@ def test_bad_arguments_are_refused(tmp_path, arguments, exit_code, message):
     assert result.returncode == exit_code
     assert message in result.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_build_with_other_libraries_is_refused(tmp_path):
+    (tmp_path / "site/uvloop-0.1.dist-info").mkdir(parents=True)
+    (tmp_path / "site/uvloop-0.1.dist-info/METADATA").write_text("Name: uvloop\nVersion: 0.1\n")
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path}/site:$PYTHONPATH exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    result = run(tmp_path, "--list", "--before", python)
+    assert result.returncode == 2
+    assert f"{python} has uvloop 0.1 (here: uvloop " in result.stderr
 
 
 def test_page_shows_medians_with_spread_and_explains_missing_figures(tmp_path):

@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -29,6 +28,7 @@ from typing import Any, TypeVar
 from common.floor import Floor
 from common.output import machine
 from common.processes import BENCH
+from common.pythons import comparable_python
 from common.workloads import p99
 from peers.harness import report
 from peers.harness.contract import Peer
@@ -251,7 +251,12 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     add("--outage", type=float, default=1.5, metavar="SECONDS",
         help="stop repeating a failure of a system when its outages add up to this (default: 1.5)")  # fmt: skip
     add("--round-trip", type=float, metavar="MS", help="delay all packets, as if each process had its own host (Linux)")
-    add("--before", metavar="PYTHON", help="also measure the build of Quorate in this Python, in turns with this one")
+    add(
+        "--before",
+        type=comparable_python,
+        metavar="PYTHON",
+        help="also measure the build of Quorate in this Python, in turns with this one",
+    )
     add("--quick", action="store_true", help="check that everything works, in one short round")
     add("--dir", default=".", help="where the members and the floor write (default: a new folder here)")
     add("--out", type=Path, help="folder for the results")
@@ -264,10 +269,6 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
             parser.error(f"invalid --{name.replace('_', '-')} {value:g}: expected a positive number")
     options.rounds = options.rounds or (1 if options.quick else 5)
     options.turn = options.turn or (0.2 if options.quick else 0.5)
-    if options.before:
-        if (python := shutil.which(options.before)) is None:
-            parser.error(f"invalid --before {options.before!r}: expected a Python in which Quorate is installed")
-        options.before = os.path.abspath(python)  # without resolving links, which would leave a virtual environment
     return options
 
 
