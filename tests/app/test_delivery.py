@@ -283,6 +283,30 @@ async def test_receiver_that_cannot_be_activated_is_tried_by_one_message_at_a_ti
     await until(errors, set())
 
 
+@pytest.mark.parametrize("other_receiver", ["a", "b"], ids=["same receiver", "another receiver"])
+@rigged
+async def test_pair_with_many_messages_gives_way_to_one_that_waits(rig, other_receiver, monkeypatch):
+    monkeypatch.setitem(courier.BUDGETS, "message", (1, 1))
+    monkeypatch.setattr(courier, "WINDOW_MAX", 1)
+    monkeypatch.setattr(courier, "TURN_SECONDS", 600)
+    sender, _ = declare(rig)
+    gate, received = Gate(), []
+
+    @rig.app.sharded(slots=1)
+    class Slow(Receiver):
+        @q.call(idempotent=True, timeout=600)
+        async def receive(self, number: int) -> None:
+            await gate.wait()
+            received.append(number)
+
+    await rig.start()
+    await sender.at("many").post("Slow", "a", list(range(20)))
+    await gate.reached()
+    await sender.at("one").post("Slow", other_receiver, [100])
+    gate.open()
+    await until(lambda: received, [0, 100, *range(1, 20)])
+
+
 @pytest.mark.parametrize("keeps_order", [True, False], ids=["this version", "older receiver"])
 @rigged
 async def test_messages_of_a_pair_share_the_commits_of_a_pipelined_receiver(rig, keeps_order):
