@@ -13,8 +13,6 @@ import sys
 import time
 from pathlib import Path
 
-from common.pythons import comparable_python
-
 TREE = Path(__file__).resolve().parents[2]
 RESULTS = TREE / "bench/results"
 
@@ -152,12 +150,7 @@ PAGES = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
-    parser.add_argument(
-        "--before",
-        type=comparable_python,
-        metavar="PYTHON",
-        help="also measure the cost of calls with the release in it",
-    )
+    parser.add_argument("--before", metavar="PYTHON", help="also measure the cost of calls with the release in it")
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
     parser.add_argument("--dbos", action="store_true", help="also measure DBOS")
