@@ -213,7 +213,8 @@ async def test_idle_keys_add_nothing_to_the_cost_of_an_event(monkeypatch):
 @in_event_loop
 async def test_settle_waits_for_casts_between_workers():
     async with run_app(app, provide={"log": (log := [])}, workers=3) as rig:
-        assert {rig.worker_of(Order.at(str(number))) for number in range(50)} == set(rig.workers)
+        # A worker that joins last gets none of the four slots, because the others have no more than their share.
+        assert len({rig.worker_of(Order.at(str(number))) for number in range(50)}) > 1
         await Order.at("50").pass_on(bytes(2_000_000))
         await rig.settle()
         assert log == ["arrived"]
