@@ -64,7 +64,7 @@ def test_each_pass_begins_with_a_short_frame():
             await asyncio.sleep(0)
         return [len(msgspec.msgpack.decode(call.args[0][4:])) for call in transport.write.call_args_list]
 
-    assert asyncio.run(send_bursts()) == [64, 128, 128, 80, 64, 6]
+    assert asyncio.run(send_bursts()) == [32, 64, 128, 128, 48, 32, 38]
 
 
 def test_stop_that_is_cancelled_at_once_has_said_goodbye():

@@ -53,6 +53,22 @@ async def test_calls_behind_a_commit_share_the_next_one(rig):
     assert len(rig.store.commits) == 2
 
 
+@pytest.mark.parametrize("error", [None, NoQuorum("no leader")], ids=["stored", "refused"])
+@rigged
+async def test_full_commit_does_not_wait_for_the_other_calls_that_arrived_with_it(rig, error):
+    @rig.app.sharded(slots=1, pipeline=True)
+    class Hits(Counter): ...
+
+    await rig.start(tapped=True)
+    await Hits.at("a").add(0)
+    rig.store.commits.clear()
+    rig.store.hold_next_commit(error=error, is_stored=error is None).open()
+    totals = await asyncio.gather(*(Hits.at("a", timeout=60).add(1) for _ in range(100)))
+    assert sorted(totals) == list(range(1, 101))
+    assert msgspec.msgpack.decode(decode_head(rig.store.commits[0].head).value[0]) <= 16
+    assert await Hits.at("a").get() == 100
+
+
 @rigged
 async def test_hot_key_stores_each_result_and_drops_those_that_callers_have_received(rig):
     @rig.app.sharded(slots=1, pipeline=True)

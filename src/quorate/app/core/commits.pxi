@@ -4,6 +4,7 @@ cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
     SEQUENCE_DIGITS = 16
+    FULL_BATCH = 16  # so many merged changes are sent at once, and the store writes them while further calls run
     CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
 
@@ -148,7 +149,8 @@ cdef class Batch:
     cdef readonly Py_ssize_t size
     cdef readonly bint is_open
     cdef readonly list callbacks  # state views, invocations, futures, and functions that take the error or None
-    cdef bint writes_head, is_deletion
+    cdef bint writes_head, is_deletion, is_sent
+    cdef int merged  # how many changes it has taken
 
     def wait(self):
         """Return a future that is done when the pending batch is durable, or has its error."""
@@ -234,7 +236,8 @@ cdef class BaseKeyState:
         return future
 
     def submit(self, BaseChanges changes not None, *, bint merge=False):
-        """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit.
+        """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit,
+        unless they are many.
 
         Raises LimitExceeded, or InvalidArgument for a value that an index cannot take, and changes nothing then.
         """
@@ -263,7 +266,7 @@ cdef class BaseKeyState:
             batch = self.enqueue(head, changes.entries, changes.only_deletes(), growth)
         if was_idle and merge:
             asyncio.get_running_loop().call_soon(self._send)
-        elif was_idle:
+        elif was_idle or (batch.merged >= FULL_BATCH and batch is self.queue[0]):
             self.send()
         return batch
 
@@ -304,16 +307,19 @@ cdef class BaseKeyState:
         if entries:
             batch.entries.update(entries)
         batch.size += size
+        batch.merged += 1
         batch.is_deletion &= is_deletion
         batch.is_open = self.size <= size_max  # a head that may be refused takes no other change with it
         return batch
 
     def _send(self):
-        self.send()
+        """Send the first batch, unless it has left already because it was full."""
+        if self.queue and not (<Batch>self.queue[0]).is_sent:
+            self.send()
 
     cdef send(self, bint has_waited=False):
         cdef Batch batch = self.queue[0]
-        batch.is_open = False
+        batch.is_open, batch.is_sent = False, True
         if batch.writes_head and batch.data is None:
             batch.data = bytes_of(batch.head)
         entries = [entry for entry in batch.entries.values()]

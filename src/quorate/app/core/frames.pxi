@@ -6,7 +6,7 @@ cdef enum:
     GREETING_BYTES_MAX = 4096  # the longest message from a peer that is not authenticated yet
     # The first frame of a pass is short, and each further one twice as long, so that the peer works on one while this
     # process makes the next.
-    FIRST_FRAME_MESSAGES = 64
+    FIRST_FRAME_MESSAGES = 32
     FRAME_MESSAGES_MAX = 128
     KEPT_FRAME_BYTES = 16384  # an idle connection does not keep the memory of a longer frame
     HEADER_BYTES = 4
