@@ -91,9 +91,9 @@ def _make_messages() -> dict[str, Any]:
     # The expected revision of a Compare may be 0. Fields of a `oneof` are sent even then.
     compare = next(described for described in file.message_type if described.name == "Compare")
     compare.oneof_decl.add(name="target_union")
-    for field in compare.field:
-        if field.name.endswith("_revision"):
-            field.oneof_index = 0
+    for target in compare.field:
+        if target.name.endswith("_revision"):
+            target.oneof_index = 0
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
     return {
