@@ -35,6 +35,10 @@ def declare(**options):
             self.address = address
             return address
 
+        @q.call
+        async def move_once(self, address: str) -> None:
+            await self.state.put(address)
+
         @q.call(idempotent=True)
         async def note(self, names: str) -> None:
             for name in names.split():

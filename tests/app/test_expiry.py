@@ -9,9 +9,12 @@ import pytest
 import quorate.app as q
 from app.customers import declare
 from app.event_loop import in_event_loop
+from app.rig import PATIENCE, Gate, until
 from app.stored_rows import DAY, database, hold, on_every_store, rows, store
+from quorate import CallFailed, Indeterminate
 from quorate.app.hosting import janitor
 from quorate.app.placement.table import IMPORTED
+from quorate.app.state.cluster import ClusterStore
 from quorate.testing import run_app
 
 __all__ = ["database", "store"]
@@ -92,6 +95,66 @@ async def test_write_that_races_with_expiry_is_never_lost(store, look, monkeypat
         gate.open()
         await asyncio.gather(write, advancing)
         assert await anna.notes() == ["notes:new", "notes:old"][: 3 - look]
+
+
+@pytest.fixture
+def run_round(monkeypatch):
+    """A function that runs a round in all slots of the newest worker. A test clock would wait for open commits."""
+    calls, schedule = [], janitor.Janitor._schedule
+    monkeypatch.setattr(janitor.Janitor, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments))
+
+    def run():
+        newest, definition, _ = calls[-1]
+        newest._visits.clear()
+        return newest._round(definition)
+
+    return run
+
+
+@on_every_store
+@pytest.mark.parametrize("outcome", ["pending", "unknown"])
+@in_event_loop
+async def test_key_expires_if_its_commit_arrives_behind_a_round(store, outcome, run_round, monkeypatch):
+    app, customer, _ = declare(expire=800)
+    async with run_app(app, store=store, workers=1) as rig:
+        await rig.clock.advance(1000)
+        commit, late, answer = rig.running.store.commit, [], asyncio.get_running_loop().create_future()
+        monkeypatch.setattr(rig.running.store, "commit", lambda request: late.append(request) or answer)
+        write = asyncio.ensure_future(customer.at("anna", timeout=PATIENCE).move_once("street"))
+        await until(lambda: len(late), 1)
+        monkeypatch.setattr(rig.running.store, "commit", commit)
+        if outcome == "unknown":
+            answer.set_exception(Indeterminate("the connection broke"))
+            with pytest.raises(CallFailed, match="Indeterminate"):
+                await write
+        await run_round()
+        version = await commit(late[0])
+        if outcome == "pending":
+            answer.set_result(version)
+            await write
+        assert await stored_keys(rig) == {"anna"}
+        await rig.clock.advance(DAY)
+        assert await stored_keys(rig) == set()
+
+
+@in_event_loop
+async def test_round_lists_no_keys_while_a_former_owner_can_commit(url, run_round, monkeypatch):
+    gate, events, take, keys = Gate(), [], ClusterStore.take, ClusterStore.keys
+
+    async def take_late(*arguments):
+        await gate.wait()
+        await take(*arguments)
+        events.append("taken")
+
+    monkeypatch.setattr(ClusterStore, "take", take_late)
+    monkeypatch.setattr(ClusterStore, "keys", lambda *arguments: events.append("listed") or keys(*arguments))
+    async with declare(expire=WEEK)[0].run(url, ttl=PATIENCE):
+        await gate.reached()
+        visit = asyncio.ensure_future(run_round())
+        await asyncio.wait([visit], timeout=0.05)
+        gate.open()
+        await visit
+    assert events.index("listed") >= 4
 
 
 @in_event_loop

@@ -139,8 +139,10 @@ class Janitor:
         slots = {owned.slot_id[1]: owned for owned in self._slots(definition) if self._due(owned) <= now}
         dues = dict.fromkeys(slots.values(), math.inf)
         for owned in dues:
-            owned.state.is_tidy = True
             self._visits.pop(owned.state, None)  # so that a round that fails is repeated
+        await asyncio.gather(*(owned.state.take() for owned in dues))
+        for owned in dues:
+            owned.state.is_tidy = not owned.state.has_open_commits()  # they may arrive behind this round
         limit, start = asyncio.Semaphore(VISITS_MAX), b""
 
         async def visit(owned: OwnedSlot, key: bytes) -> None:

@@ -111,7 +111,7 @@ class SlotState:
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])
         self.is_tidy = False
-        """Whether no key has been changed since the janitor's last round."""
+        """Whether the janitor's last round has seen every change of a key."""
         self.keys: dict[bytes, KeyState] = {}
         self.can_preload = False
         """Whether a key can be loaded without a task: the slot is taken, and the store returns futures."""
@@ -124,6 +124,10 @@ class SlotState:
             await self.storage.store.take(self.slot_id, self.epoch)
             self._is_taken = True
             self.can_preload = not inspect.iscoroutinefunction(self.storage.store.load)
+
+    def has_open_commits(self) -> bool:
+        """Return whether a commit is pending, or has an unknown outcome and may still take effect."""
+        return any(state.queue or state._in_doubt for state in self.keys.values())
 
     def open(self, key: bytes, shown: str) -> KeyState:
         """Return the state of a key. The caller must close it."""
