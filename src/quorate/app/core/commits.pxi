@@ -4,7 +4,7 @@ cdef enum:
     COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
     SEQUENCE_DIGITS = 16
-    FULL_BATCH = 16  # so many merged changes are sent at once, and the store writes them while further calls run
+    FULL_BATCH = 16  # an idle key hands so many merged changes to the store early, so that it writes while calls run
     CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
 
@@ -319,6 +319,7 @@ cdef class BaseKeyState:
 
     cdef send(self, bint has_waited=False):
         cdef Batch batch = self.queue[0]
+        assert not batch.is_sent, "a key has one commit in flight"
         batch.is_open, batch.is_sent = False, True
         if batch.writes_head and batch.data is None:
             batch.data = bytes_of(batch.head)
