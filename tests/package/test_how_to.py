@@ -104,7 +104,7 @@ def test_calls_that_cannot_finish_are_shed(load: Load) -> None:
         return await proceed() if call.method == "place" else None
 
     async def main() -> list[object]:
-        async with run_app(recipe.app, provide={"provider": object()}):
+        async with run_app(recipe.app):
             await recipe.Order.at("o1", timeout=60).place(1)
             return await asyncio.gather(*(recipe.place_order("o1", 1) for _ in range(50)), return_exceptions=True)
 
