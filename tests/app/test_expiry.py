@@ -101,7 +101,9 @@ async def test_write_that_races_with_expiry_is_never_lost(store, look, monkeypat
 def run_round(monkeypatch):
     """A function that runs a round in all slots of the newest worker. A test clock would wait for open commits."""
     calls, schedule = [], janitor.Janitor._schedule
-    monkeypatch.setattr(janitor.Janitor, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments))
+    monkeypatch.setattr(
+        janitor.Janitor, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments)
+    )
 
     def run():
         newest, definition, _ = calls[-1]
