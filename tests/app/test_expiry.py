@@ -15,6 +15,7 @@ from quorate import CallFailed, Indeterminate
 from quorate.app.hosting import janitor
 from quorate.app.placement.table import IMPORTED
 from quorate.app.state.cluster import ClusterStore
+from quorate.app.state.key import SlotState
 from quorate.testing import run_app
 
 __all__ = ["database", "store"]
@@ -157,6 +158,30 @@ async def test_round_lists_no_keys_while_a_former_owner_can_commit(url, run_roun
         gate.open()
         await visit
     assert events.index("listed") >= 4
+
+
+@in_event_loop
+async def test_slot_that_cannot_be_taken_does_not_keep_others_from_expiring(monkeypatch):
+    app, customer, _ = declare(expire=800)
+    async with run_app(app) as rig:
+        anna = customer.at("anna")
+        other = next(key for key in "abcdefgh" if customer.at(key).slot != anna.slot)
+        await anna.move("street")
+        await customer.at(other).move("street")
+        await rig.clock.advance(700)
+        broken, take = rig.running.host.owned["Customer", anna.slot].state, SlotState.take
+
+        async def take_or_fail(slot):
+            if slot is broken:
+                raise OSError("this shard is down")
+            await take(slot)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SlotState, "take", take_or_fail)
+            await rig.clock.advance(600)
+            assert await stored_keys(rig) == {"anna"}
+        await rig.clock.advance(300)
+        assert await stored_keys(rig) == set()
 
 
 @in_event_loop

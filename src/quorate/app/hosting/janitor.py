@@ -136,13 +136,14 @@ class Janitor:
             await self._enable_expiry(definition)
         owned_states = {owned.state for owned in self._host.owned.values()}
         self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
-        slots = {owned.slot_id[1]: owned for owned in self._slots(definition) if self._due(owned) <= now}
+        due_slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
+        # A slot that cannot be taken stays due, and the agenda reports its error.
+        errors = await asyncio.gather(*(owned.state.take() for owned in due_slots), return_exceptions=True)
+        slots = {owned.slot_id[1]: owned for owned, error in zip(due_slots, errors, strict=True) if error is None}
         dues = dict.fromkeys(slots.values(), math.inf)
         for owned in dues:
-            self._visits.pop(owned.state, None)  # so that a round that fails is repeated
-        await asyncio.gather(*(owned.state.take() for owned in dues))
-        for owned in dues:
             owned.state.is_tidy = not owned.state.has_open_commits()  # they may arrive behind this round
+            self._visits.pop(owned.state, None)  # so that a round that fails is repeated
         limit, start = asyncio.Semaphore(VISITS_MAX), b""
 
         async def visit(owned: OwnedSlot, key: bytes) -> None:
