@@ -19,10 +19,10 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from quorate.app.core._core import encode_head
-from quorate.app.hosting.dispatcher import Recipients, RemoteDispatcher
-from quorate.app.state.head import Head, Result
+from quorate.app.core.records.head import Head, Result
+from quorate.app.core.records.wire import Call, Reply, decode_messages
+from quorate.app.runtime.endpoint import Recipients, RemoteEndpoint
 from quorate.app.transport.connection import Connection
-from quorate.app.transport.wire import Call, Reply, decode_messages
 
 FRAME_MESSAGES = 32
 
@@ -115,10 +115,10 @@ def test_serve_a_frame_of_32_reads(benchmark: Any, running: q.Running) -> None:
     def measure() -> None:
         unused: Any = SimpleNamespace(has_stalled=lambda now: False)
         connection, written = connect(lambda messages: dispatcher.receive(messages))
-        dispatcher: RemoteDispatcher = RemoteDispatcher(Recipients(host, unused, unused, unused), unused, connection)
+        dispatcher: RemoteEndpoint = RemoteEndpoint(Recipients(host, unused, unused, unused), unused, connection)
 
         def serve() -> None:
-            host.facilities.capacity.spent = 0.0  # as in a new pass of the loop
+            host.environment.capacity.spent = 0.0  # as in a new pass of the loop
             connection.get_buffer(-1)[: len(frame)] = frame
             connection.buffer_updated(len(frame))
 

@@ -34,8 +34,8 @@ from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
 from quorate.app.core._core import slot_of
-from quorate.app.state.binding import open_catalog
 from quorate.app.state.store import Row
+from quorate.app.stores.binding import open_catalog
 from quorate.testing import PostgresServer, ProcessCluster
 
 SCRIPT: Final = BENCH / "app_stores.py"

@@ -21,7 +21,7 @@ import quorate
 import quorate.app as q
 from common.processes import BENCH
 from quorate.app.core._core import slot_of
-from quorate.app.hosting.traffic import Meter
+from quorate.app.stats.traffic import Meter
 from quorate.cli.processes.console import console_process
 from quorate.testing import ProcessCluster
 

@@ -32,10 +32,10 @@ from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
 from quorate.app.core._core import encode_head
-from quorate.app.placement.builds import read_builds
-from quorate.app.state.binding import open_catalog
-from quorate.app.state.head import Head
+from quorate.app.core.records.head import Head
+from quorate.app.indexes.builds import read_builds
 from quorate.app.state.store import Row
+from quorate.app.stores.binding import open_catalog
 from quorate.testing import PostgresServer, ProcessCluster
 
 CALLERS: Final = 64

@@ -27,8 +27,8 @@ import quorate.app as q
 from common.output import machine, pyplot, save_plot, table
 from common.processes import BENCH, child, receive, send
 from common.pythons import comparable_python
-from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.store import Commit
+from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import ProcessCluster
 
 SCRIPT: Final = BENCH / "overload.py"

@@ -13,7 +13,7 @@ import quorate.app as q
 from cli.running import PATIENCE
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
-from quorate.app.hosting import vitals
+from quorate.app.health import monitor
 
 
 class Refusal(Exception):
@@ -78,7 +78,7 @@ def clinic(version=""):
 def hurry(monkeypatch):
     """Let workers refresh their facts often."""
     for name in ("TICK_SECONDS", "FRESH_SECONDS", "COUNT_SECONDS", "COUNT_SECONDS_MAX"):
-        monkeypatch.setattr(vitals, name, 0.05)
+        monkeypatch.setattr(monitor, name, 0.05)
 
 
 async def eventually(function):

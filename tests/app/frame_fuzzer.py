@@ -14,9 +14,9 @@ from unittest.mock import Mock
 import msgspec
 
 from quorate.app.core._core import LAST, PART, PART_BYTES
+from quorate.app.core.records.wire import Call, Cancel, Extra, Failure, Hello, Reply
 from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import Connection
-from quorate.app.transport.wire import Call, Cancel, Extra, Failure, Hello, Reply
 
 FRAME_BYTES_MAX = 2 * PART_BYTES + 16
 HEADERS = [

@@ -18,9 +18,12 @@ import quorate.aio
 import quorate.app as q
 from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
-from quorate.app.hosting import agenda, host, neighbor, outbox, problems
+from quorate.app.delivery import outbox, scheduler
+from quorate.app.health import reachability
 from quorate.app.placement import membership, plan
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.runtime import host
+from quorate.app.stats import problems
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.transport.server import stop_listening
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
@@ -33,10 +36,10 @@ def adjust_pauses(monkeypatch):
     """Make workers retry, report and deactivate sooner, and open no connections that a test has not caused."""
     monkeypatch.setattr(plan, "JOIN_PAUSE_SECONDS", 0.005)
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", PATIENCE / 2)  # longer, for slow machines
-    monkeypatch.setattr(neighbor, "PROBE_SECONDS", 3600)
+    monkeypatch.setattr(reachability, "PROBE_SECONDS", 3600)
     monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
-    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(outbox, "RETRY", q.Retry(pause=0.01))
 
 

@@ -26,20 +26,20 @@ from quorate.api.aio_client import Client
 from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
 from quorate.app.core._core import Deadlines
-from quorate.app.hosting.facilities import Facilities
-from quorate.app.hosting.host import Host
-from quorate.app.hosting.problems import Problems
-from quorate.app.hosting.tasks import Tasks
+from quorate.app.core.records.failures import MovedTo
+from quorate.app.core.records.slots import Slot
+from quorate.app.core.records.wire import Call, Failure, HandOver, Message, Reply
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
-from quorate.app.model.slots import Slot
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.runtime.environment import Environment
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.tasks import Tasks
 from quorate.app.state.key import Storage
-from quorate.app.transport.failures import MovedTo
-from quorate.app.transport.wire import Call, Failure, HandOver, Message, Reply
+from quorate.app.stats.problems import Problems
+from quorate.app.stores.cluster import ClusterStore
 from quorate.client.outcomes import checked
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.testing.flows import Cancelled, FlowClient, FlowRig, FlowTask
@@ -149,9 +149,9 @@ class Process:
         clock = Clock()
         clock.now = self.loop.time
         runtime = Runtime(app.extensions, self.loop, None, clock, None, None)
-        facilities = Facilities(runtime, Tasks(), Deadlines(self.loop), Problems())
+        environment = Environment(runtime, Tasks(), Deadlines(self.loop), Problems())
         storage = Storage(ClusterStore(self.client), clock, None)
-        self.host = Host(app.definitions, facilities, storage, self.watcher, None, lambda definition, component: None)
+        self.host = Host(app.definitions, environment, storage, self.watcher, None, lambda definition, component: None)
         offers = {definition.name: definition.offer() for definition in app.definitions.values()}
         worker = Worker(
             self.name, f"sim:{self.name}", f"node of {self.name}", offers=offers, takes_over=not self.is_old

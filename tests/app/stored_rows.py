@@ -6,7 +6,7 @@ import msgspec
 
 from app.admin.conftest import database, on_every_store, store
 from app.rig import Gate
-from quorate.app.state.cluster import ClusterRows, ClusterStore
+from quorate.app.stores.cluster import ClusterRows, ClusterStore
 
 __all__ = ["DAY", "count_messages", "database", "hold", "kinds", "mentions", "on_every_store", "rows", "store"]
 

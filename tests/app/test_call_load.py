@@ -12,8 +12,9 @@ import quorate.app as q
 from app.rig import Counter, Gate, ignore_unaccepted_sockets, rigged, until
 from quorate import LimitExceeded, QuorateError
 from quorate.app.core import _core
-from quorate.app.hosting import courier, neighbor
-from quorate.app.state import reserve
+from quorate.app.delivery import dispatcher
+from quorate.app.health import reachability
+from quorate.app.stores import reserve
 
 
 @rigged
@@ -115,7 +116,7 @@ async def test_rows_of_deleted_keys_are_swept(rig, keys):
 @pytest.mark.slow
 @rigged
 async def test_reminders_that_are_due_at_once_are_delivered_a_few_at_a_time(rig):
-    rig.monkeypatch.setattr(courier, "TURN_SECONDS", 3600)  # or more would start on a slow machine
+    rig.monkeypatch.setattr(dispatcher, "TURN_SECONDS", 3600)  # or more would start on a slow machine
     gate, count = Gate(), 500
 
     @rig.app.sharded(slots=4)
@@ -176,7 +177,7 @@ async def test_worker_starts_reads_and_deletes_in_a_full_store(rig, idempotent, 
 @ignore_unaccepted_sockets()
 @rigged
 async def test_status_shows_a_worker_whose_port_is_unreachable(rig):
-    rig.monkeypatch.setattr(neighbor, "PROBE_SECONDS", 0.3)
+    rig.monkeypatch.setattr(reachability, "PROBE_SECONDS", 0.3)
 
     @rig.app.sharded(slots=1)
     class Cart(Counter): ...

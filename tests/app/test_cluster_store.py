@@ -8,8 +8,8 @@ import pytest
 from backends.conftest import deployments
 from backends.servers import CONSUL
 from quorate import aio
-from quorate.app.model.slots import claim_key
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.core.records.slots import claim_key
+from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import StateStoreSuite
 
 __all__ = ["deployments"]

@@ -28,8 +28,8 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.playing import play
 from quorate import CallFailed, ConfigError, InvalidArgument
-from quorate.app.model.checks import Checks
-from quorate.app.model.codec import Codec
+from quorate.app.values.checks import Checks
+from quorate.app.values.codec import Codec
 from quorate.testing import run_app
 
 T = TypeVar("T")
@@ -199,7 +199,7 @@ def test_digest_tells_secrets_and_tags_apart():
 def test_digest_is_the_same_in_every_process():
     program = """
 import pydantic
-from quorate.app.model.codec import Codec
+from quorate.app.values.codec import Codec
 class Tags(pydantic.BaseModel):
     tags: set[str | int]
 letters = set("abcdefgh")

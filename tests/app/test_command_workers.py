@@ -15,8 +15,8 @@ from app.studio import Model, Page, app
 from cli.running import PATIENCE, Command
 from quorate import Overloaded, Unreachable
 from quorate.app.admin import operations
-from quorate.app.hosting.host import ACTIVATING_MAX
 from quorate.app.model.definition import Definition
+from quorate.app.runtime.host import ACTIVATING_MAX
 
 KEYS = [f"key-{number}" for number in range(40)]
 

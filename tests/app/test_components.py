@@ -25,7 +25,7 @@ from quorate import (
     Unreachable,
 )
 from quorate.app.admin import operations
-from quorate.app.hosting import host, key_queue
+from quorate.app.runtime import host, mailbox
 
 
 class Item(msgspec.Struct):
@@ -438,7 +438,7 @@ def test_deadline_is_inherited_and_ends_the_call(remote: bool) -> None:
 
 
 def test_full_queue_raises_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_queue, "CALLS_MAX", 1000)
+    monkeypatch.setattr(mailbox, "CALLS_MAX", 1000)
     app = q.App("full")
 
     @app.sharded(slots=4, state="memory")

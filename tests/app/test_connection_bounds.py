@@ -22,11 +22,11 @@ import quorate.app as q
 from app.rig import PATIENCE, until
 from quorate import Overloaded, Unreachable
 from quorate.app.core._core import PART_BYTES, Deadlines
+from quorate.app.core.records.wire import Call, Challenge, Hello, Reply, compute_proof
 from quorate.app.placement.certificates import new_certificate
 from quorate.app.transport import budget, connection, listener, peers
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import Call, Challenge, Hello, Reply, compute_proof
 from quorate.testing.processes import reserve_port
 
 MIB = 1 << 20

@@ -16,10 +16,10 @@ from app.rig import PATIENCE, Counter, rigged, until
 from quorate import Moved
 from quorate.app.admin.connection import open_admin
 from quorate.app.core._core import Deadlines
+from quorate.app.core.records.wire import Call, End
 from quorate.app.transport.connection import Connection
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import Call, End
 
 
 async def stop_during_handshake(first: str, steps: int) -> bool:

@@ -22,11 +22,11 @@ from app.frame_fuzzer import fuzz
 from app.rig import Counter, Gate, rigged, until
 from quorate import Unreachable
 from quorate.app.core._core import PART_BYTES
+from quorate.app.core.records.slots import claim_key
+from quorate.app.core.records.wire import Call
 from quorate.app.model.context import current
-from quorate.app.model.slots import claim_key
-from quorate.app.state import cluster
 from quorate.app.state.store import Address, Commit
-from quorate.app.transport.wire import Call
+from quorate.app.stores import cluster
 from quorate.client.flow import Pause
 
 

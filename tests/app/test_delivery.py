@@ -15,9 +15,9 @@ from app.rig import PATIENCE, Counter, Gate, end_session, rigged, until
 from quorate import ConfigError, InvalidArgument, Moved, NoQuorum, Overloaded, Unreachable
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.state import Inspector
-from quorate.app.hosting import agenda, courier, orphans, outbox, queues, reminders
+from quorate.app.core.records.head import decode_head
+from quorate.app.delivery import dispatcher, fair_queue, orphans, outbox, reminders, scheduler
 from quorate.app.state import view
-from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
 from quorate.testing import run_app
 
@@ -71,9 +71,9 @@ async def check_unrelated_work_arrives(sender, inbox):
 
 @pytest.fixture
 def few_hints(monkeypatch):
-    for module in agenda, queues:
+    for module in scheduler, fair_queue:
         monkeypatch.setattr(module, "HINTS_MAX", 40)
-    monkeypatch.setattr(queues, "RUNNING_MAX", 100)
+    monkeypatch.setattr(fair_queue, "RUNNING_MAX", 100)
 
 
 @pytest.mark.usefixtures("few_hints")
@@ -101,8 +101,8 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     assert max(sizes) <= 40
     assert len(chores._waiting) == sum(sizes)
     routes = sum(backlog.running for (task, _), backlog in chores._backlogs.items() if task == "route")
-    assert routes <= courier.BUDGETS["route"][1]
-    assert len(chores._running) - routes <= 4 * courier.BUDGETS["message"][1] + 1
+    assert routes <= dispatcher.BUDGETS["route"][1]
+    assert len(chores._running) - routes <= 4 * dispatcher.BUDGETS["message"][1] + 1
     gate.open()
     await until(lambda: count_waiting(rig), 0)
     received = [number for key in "abcd" for number in await Slow.at(key).numbers()]
@@ -113,7 +113,7 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
 @pytest.mark.parametrize("restart", [False, True])
 @rigged
 async def test_messages_for_an_absent_component_cost_no_task_and_are_woken_by_its_worker(rig, restart, monkeypatch):
-    monkeypatch.setattr(courier, "STALL_SECONDS", 0.1)
+    monkeypatch.setattr(dispatcher, "STALL_SECONDS", 0.1)
     sender, inbox = declare(rig)
 
     @rig.app.sharded(slots=2, where=("gpu",))
@@ -286,9 +286,9 @@ async def test_receiver_that_cannot_be_activated_is_tried_by_one_message_at_a_ti
 @pytest.mark.parametrize("other_receiver", ["a", "b"], ids=["same receiver", "another receiver"])
 @rigged
 async def test_pair_with_many_messages_gives_way_to_one_that_waits(rig, other_receiver, monkeypatch):
-    monkeypatch.setitem(courier.BUDGETS, "message", (1, 1))
-    monkeypatch.setattr(courier, "WINDOW_MAX", 1)
-    monkeypatch.setattr(courier, "TURN_SECONDS", 600)
+    monkeypatch.setitem(dispatcher.BUDGETS, "message", (1, 1))
+    monkeypatch.setattr(dispatcher, "WINDOW_MAX", 1)
+    monkeypatch.setattr(dispatcher, "TURN_SECONDS", 600)
     sender, _ = declare(rig)
     gate, received = Gate(), []
 
@@ -668,7 +668,7 @@ async def test_head_forgets_cleared_maps_and_keeps_those_in_use(rig, pipeline):
 
 @rigged
 async def test_message_committed_in_a_closing_slot_does_not_block_the_receiver_of_an_earlier_one(rig, monkeypatch):
-    monkeypatch.setitem(courier.BUDGETS, "message", (128, 1))
+    monkeypatch.setitem(dispatcher.BUDGETS, "message", (128, 1))
     receiving, sending = Gate(), Gate()
 
     @rig.app.sharded(slots=1)

@@ -21,8 +21,8 @@ from app.shop import Cart, app
 from app.test_workers import KEYS, spread
 from quorate import ConfigError, Indeterminate, Moved, Overloaded, QuorateError
 from quorate.app.admin import operations
-from quorate.app.hosting import activation, host
 from quorate.app.placement import membership
+from quorate.app.runtime import activation, host
 from quorate.testing import ProcessCluster
 
 Start = Callable[..., list[Any]]

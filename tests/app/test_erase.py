@@ -12,7 +12,7 @@ from app.event_loop import in_event_loop
 from app.rig import until
 from app.stored_rows import DAY, database, hold, kinds, mentions, on_every_store, rows, store
 from quorate import CallFailed
-from quorate.app.state.head import decode_head
+from quorate.app.core.records.head import decode_head
 from quorate.testing import apps, run_app
 
 __all__ = ["database", "store"]

@@ -13,7 +13,8 @@ from app.event_loop import in_event_loop
 from app.rig import PATIENCE, until
 from app.stored_rows import database, kinds, on_every_store, rows, store
 from quorate import CallFailed
-from quorate.app.state import expiry, receipts
+from quorate.app.delivery import receipts
+from quorate.app.state import write_time
 
 __all__ = ["database", "store"]
 
@@ -88,7 +89,7 @@ async def has_kind(running, kind):
 @on_every_store
 @in_event_loop
 async def test_erase_and_expiry_wait_for_the_last_old_worker(url, store, monkeypatch, caplog):
-    monkeypatch.setattr(expiry, "LATENESS_SECONDS_MIN", 0.05)
+    monkeypatch.setattr(write_time, "LATENESS_SECONDS_MIN", 0.05)
     monkeypatch.setattr("quorate.app.core._core.KEPT_SECONDS", 0.0)
     app, customer, _ = customers.declare(expire=0.2)
     async with contextlib.AsyncExitStack() as stack:

@@ -11,9 +11,9 @@ from app.rig import ignore_unaccepted_sockets, rigged
 from app.stories.plot import Plot
 from app.stories.story import Story, mixed_faults, single_faults
 from quorate.app.calling import caller
-from quorate.app.hosting.delivery import Delivery
-from quorate.app.hosting.incoming import Incoming
+from quorate.app.delivery.inbox import IncomingMessage
 from quorate.app.model import functions
+from quorate.app.runtime.incoming import Incoming
 from quorate.app.state.view import StateView
 
 
@@ -54,7 +54,7 @@ BUGS = {
     "inner call gets a new id": ((caller, "_call_id", ignore_outer_id), "crash", "call", "counted twice"),
     "call ends with its caller": ((Incoming, "abandon", cancel_with_caller), "cancel", "start", "did not finish"),
     "key ignores its thread": ((functions, "_run_in_thread", asyncio.to_thread), "timeout", "start", "overlap"),
-    "no receipts": ((Delivery, "_find_earlier", find_nothing), "raise", "store acknowledge b", "counted twice"),
+    "no receipts": ((IncomingMessage, "_find_earlier", find_nothing), "raise", "store acknowledge b", "counted twice"),
 }
 
 

@@ -12,10 +12,10 @@ from app.event_loop import in_event_loop
 from app.rig import PATIENCE, Gate, until
 from app.stored_rows import DAY, database, hold, on_every_store, rows, store
 from quorate import CallFailed, Indeterminate
-from quorate.app.hosting import janitor
+from quorate.app.cleanup import expiry
 from quorate.app.placement.table import IMPORTED
-from quorate.app.state.cluster import ClusterStore
 from quorate.app.state.key import SlotState
+from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import run_app
 
 __all__ = ["database", "store"]
@@ -82,7 +82,7 @@ async def test_ordinary_writes_cost_no_further_commit(monkeypatch):
 @pytest.mark.parametrize("look", [1, 2])
 @in_event_loop
 async def test_write_that_races_with_expiry_is_never_lost(store, look, monkeypatch):
-    """The janitor looks at a key twice. A write comes before the erase if it can, and otherwise begins a new key."""
+    """The scan looks at a key twice. A write comes before the erase if it can, and otherwise begins a new key."""
     app, customer, _ = declare(expire=WEEK)
     async with run_app(app, store=store) as rig:
         anna, looks = customer.at("anna", timeout=40), []
@@ -101,9 +101,9 @@ async def test_write_that_races_with_expiry_is_never_lost(store, look, monkeypat
 @pytest.fixture
 def run_round(monkeypatch):
     """A function that runs a round in all slots of the newest worker. A test clock would wait for open commits."""
-    calls, schedule = [], janitor.Janitor._schedule
+    calls, schedule = [], expiry.ExpiryScan._schedule
     monkeypatch.setattr(
-        janitor.Janitor, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments)
+        expiry.ExpiryScan, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments)
     )
 
     def run():
@@ -279,7 +279,7 @@ async def test_expiry_removes_index_rows(store):
 @in_event_loop
 async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
     app, customer, _ = declare()
-    rests, visit = [], janitor.Janitor._visit
+    rests, visit = [], expiry.ExpiryScan._visit
 
     async def visit_and_call(self, owned, key):
         if has_calls:
@@ -291,17 +291,17 @@ async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
 
     async with run_app(app) as rig:
         await customer.at("anna").move("street")
-        monkeypatch.setattr(janitor.Janitor, "_visit", visit_and_call)
-        monkeypatch.setattr(janitor, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
-        await rig.clock.advance(2 * janitor.FIRST_SECONDS)
+        monkeypatch.setattr(expiry.ExpiryScan, "_visit", visit_and_call)
+        monkeypatch.setattr(expiry, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
+        await rig.clock.advance(2 * expiry.FIRST_SECONDS)
         assert bool(rests) == has_calls
 
 
 @in_event_loop
 async def test_rounds_stop_while_nothing_is_written_and_a_write_brings_one_within_a_day(monkeypatch):
     app, customer, _ = declare()
-    rounds, run = [], janitor.Janitor._run
-    monkeypatch.setattr(janitor.Janitor, "_run", lambda *arguments: rounds.append(1) or run(*arguments))
+    rounds, run = [], expiry.ExpiryScan._run
+    monkeypatch.setattr(expiry.ExpiryScan, "_run", lambda *arguments: rounds.append(1) or run(*arguments))
     async with run_app(app) as rig:
         await customer.at("anna").move("street")
         await rig.clock.advance(WEEK)

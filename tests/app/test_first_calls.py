@@ -10,9 +10,9 @@ import pytest
 import quorate.app as q
 from app.rig import PATIENCE, Gate, rigged, time_out, until
 from quorate import InvalidArgument, NoQuorum, Overloaded, RequestTimeout, Unreachable
-from quorate.app.hosting.activation import Activation
-from quorate.app.state import cluster
+from quorate.app.runtime.activation import Activation
 from quorate.app.state.store import Address
+from quorate.app.stores import cluster
 
 
 class Plain(q.Component[str]):
@@ -68,7 +68,7 @@ async def test_call_finds_the_stored_value_and_the_store_gets_its_room_back(rig)
     def count_activations():
         gc.collect()
         return sum(
-            isinstance(one, Activation) and one.facilities is rig.worker.host.facilities for one in gc.get_objects()
+            isinstance(one, Activation) and one.environment is rig.worker.host.environment for one in gc.get_objects()
         )
 
     await until(lambda: count_activations() <= 1)  # the loop that deactivates keys still has its variable

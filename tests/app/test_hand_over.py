@@ -11,10 +11,10 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from quorate.app.admin import operations
-from quorate.app.hosting import host
-from quorate.app.model.slots import CLAIMS
+from quorate.app.core.records.slots import CLAIMS
+from quorate.app.core.records.wire import HandOver, Message, Reply
 from quorate.app.running import Running
-from quorate.app.transport.wire import HandOver, Message, Reply
+from quorate.app.runtime import host
 
 SLOTS = 8
 

@@ -16,13 +16,16 @@ from app.event_loop import in_event_loop
 from cli.alerts import samples, value
 from cli.running import PATIENCE, fetch, until
 from quorate import CallFailed, ConfigError, RequestTimeout, Unsupported
+from quorate.app.admin import handler
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health, read_status
-from quorate.app.hosting import backlog, maintenance, verdict, vitals
+from quorate.app.health import backlog, monitor
+from quorate.app.health import status as health_status
 from quorate.app.model.clock import Clock
 from quorate.app.placement import history
 from quorate.app.placement.table import Table
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.stats import traffic
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.sync import SyncRunning
 
 __all__ = ["impatient"]
@@ -50,7 +53,7 @@ async def test_failing_activations_count_until_they_are_old(patient, monkeypatch
         await eventually(lambda: value(patient.scrape(), "quorate_app_health", status="needs_attention"))
         assert value(patient.scrape(), "quorate_app_failing_ratio", component="Ward") == 1
         assert value(patient.scrape(), "quorate_app_events_total", event="activation_failed") == 3
-        monkeypatch.setattr(verdict, "WINDOW_SECONDS", 0.0)
+        monkeypatch.setattr(traffic, "WINDOW_SECONDS", 0.0)
         await health_with(client)
 
 
@@ -73,7 +76,7 @@ async def test_declared_errors_and_a_single_interruption_raise_no_alarm(patient)
 
 @in_event_loop
 async def test_set_aside_message_outlasts_its_worker(patient, impatient, monkeypatch):
-    monkeypatch.setattr(verdict, "FAILURES_MIN", 1000)
+    monkeypatch.setattr(health_status, "FAILURES_MIN", 1000)
     async with quorate.aio.local() as client:
         async with worker(patient, client):
             patient.broken.add("doctor")
@@ -95,7 +98,7 @@ async def test_waiting_messages_are_a_reason_once_they_are_old_or_too_many(patie
         document = await health_with(client, "no_owner", where=lambda document: document["backlog"])
         assert (document["backlog"][0]["count"], texts(document)) == (30, ["Lab has 2 slots without an owner"])
         with monkeypatch.context() as patch:
-            patch.setattr(verdict, "LATE_SECONDS", 0.0)
+            patch.setattr(health_status, "LATE_SECONDS", 0.0)
             assert "Ward has 30 waiting messages" in texts(await health_with(client, "no_owner", "messages_waiting"))[1]
         await health_with(client, "no_owner")
         monkeypatch.setattr(backlog, "ROWS_MAX", 20)
@@ -159,15 +162,15 @@ async def test_silent_store_is_unknown_and_then_down(patient, monkeypatch):
             return (await read_health(admin, 0.2))["store"]["state"]
 
         with monkeypatch.context() as patch:
-            patch.setattr(vitals, "DOUBT_SECONDS", 0.0)
-            patch.setattr(vitals, "PROBE_SECONDS", 0.5)
+            patch.setattr(monitor, "DOUBT_SECONDS", 0.0)
+            patch.setattr(monitor, "PROBE_SECONDS", 0.5)
             patch.setattr(ClusterStore, "get", wait_and_get)
             assert texts(await health_with(client, "store_down")) == [
                 "the store has not answered for 0.5 s (seen by w1)"
             ]
         await health_with(client)
-        monkeypatch.setattr(vitals, "DOUBT_SECONDS", 0.0)
-        monkeypatch.setattr(vitals, "PROBE_SECONDS", PATIENCE)
+        monkeypatch.setattr(monitor, "DOUBT_SECONDS", 0.0)
+        monkeypatch.setattr(monitor, "PROBE_SECONDS", PATIENCE)
         monkeypatch.setattr(ClusterStore, "get", wait_and_get)
         await eventually(lambda: is_equal(state(), "unknown"))
 
@@ -178,7 +181,7 @@ async def is_equal(awaitable, expected):
 
 @in_event_loop
 async def test_worker_without_reports_is_unknown_and_another_one_counts(patient, monkeypatch):
-    serve = maintenance.Maintenance._serve
+    serve = handler.RequestHandler._serve
 
     async def serve_as_before(self, request, start_by):
         if self._host is old.host:
@@ -186,7 +189,7 @@ async def test_worker_without_reports_is_unknown_and_another_one_counts(patient,
         return await serve(self, request, start_by)
 
     async with quorate.aio.local() as client, worker(clinic(), client, "old") as old, worker(patient, client, "new"):
-        monkeypatch.setattr(maintenance.Maintenance, "_serve", serve_as_before)
+        monkeypatch.setattr(handler.RequestHandler, "_serve", serve_as_before)
         document = await health_with(client, "unknown", where=lambda document: document["backlog"] == [])
         assert texts(document) == ["no report from old: this version of Quorate reports no health; upgrade it"]
         async with open_admin(client, "clinic") as admin:
@@ -250,10 +253,10 @@ def test_one_broken_worker_is_not_hidden_by_the_calls_of_others():
     table = Table()
     table.workers = dict.fromkeys(["good", "bad"])
     reports = {
-        "good": verdict.Report(is_store_up=True, calls={"Ward": verdict.Calls(10_000, 400)}, backlog={}),
-        "bad": verdict.Report(is_store_up=True, calls={"Ward": verdict.Calls(4, 3, "OSError")}),
+        "good": health_status.Report(is_store_up=True, calls={"Ward": traffic.RecentCalls(10_000, 400)}, backlog={}),
+        "bad": health_status.Report(is_store_up=True, calls={"Ward": traffic.RecentCalls(4, 3, "OSError")}),
     }
-    assert [reason.text for reason in verdict.judge(table, reports).reasons] == [
+    assert [reason.text for reason in health_status.judge(table, reports).reasons] == [
         "75% of the recent calls to Ward failed on bad: OSError"
     ]
 

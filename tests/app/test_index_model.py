@@ -15,7 +15,8 @@ from app.orders import PATIENCE, Record, by_customer, eventually, fleet, listed,
 from app.test_cluster_store import deployments, service_url
 from postgres.conftest import installed
 from quorate import aio
-from quorate.app.hosting import asking, builder, finder
+from quorate.app.indexes import builder, queries
+from quorate.app.indexes import client as index_client
 from quorate.errors import CallFailed
 from quorate.testing import PostgresServer
 
@@ -37,8 +38,8 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(builder, "PAGE_KEYS", 3)
     monkeypatch.setattr(builder, "SAVE_SECONDS", 0.005)
     monkeypatch.setattr(builder, "RETRY_SECONDS", 0.02)
-    monkeypatch.setattr(finder, "PAGE_ROWS", 4)
-    monkeypatch.setattr(asking, "READY_SECONDS", 0.0)
+    monkeypatch.setattr(queries, "PAGE_ROWS", 4)
+    monkeypatch.setattr(index_client, "READY_SECONDS", 0.0)
 
 
 class Model:
@@ -129,7 +130,7 @@ async def check(client, store, seed, deployments):
 
 
 async def count_rows(store):
-    return (await store.count(finder.IndexRange("Order", "", b"", b"\xff")))[0]
+    return (await store.count(queries.IndexRange("Order", "", b"", b"\xff")))[0]
 
 
 def check_locally(store, seed):

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quorate.app.model.terms import encode_part, encode_term
-from quorate.app.state.backward import read_backward
+from quorate.app.stores.reverse_scan import read_backward
+from quorate.app.values.terms import encode_part, encode_term
 
 ZONES = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 NUMBERS = st.one_of(

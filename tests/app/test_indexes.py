@@ -13,9 +13,9 @@ import quorate.app as q
 from app.orders import Record, by_customer, eventually, fleet, keys_of, listed, open_cents, program, refusal
 from app.rig import Gate
 from quorate import aio
-from quorate.app.hosting import asking, builder, finder, indexes
-from quorate.app.placement import builds
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.indexes import builder, builds, queries, writer
+from quorate.app.indexes import client as index_client
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.sync import SyncRunning
 from quorate.errors import CallFailed, ConfigError, Indeterminate, InvalidArgument, Unsupported
 from quorate.testing import run_app
@@ -23,7 +23,7 @@ from quorate.testing import run_app
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(asking, "READY_SECONDS", 0.0)
+    monkeypatch.setattr(index_client, "READY_SECONDS", 0.0)
     monkeypatch.setattr(builder, "RETRY_SECONDS", 0.02)
 
 
@@ -36,13 +36,13 @@ def asynchronous(test):
 
 
 @contextlib.asynccontextmanager
-async def filled(count, **indexes):
+async def filled(count, **writer):
     """Yield the workers of an app that has stored orders and stopped. Order ``k3`` has 3 cents."""
-    app, order = program(**indexes)
+    app, order = program(**writer)
     async with aio.local() as client, fleet(client) as workers:
         worker = await workers.start(app)
         await asyncio.gather(*(order.at(f"k{n}", timeout=60).put(Record("anna", n)) for n in range(count)))
-        for name in indexes:
+        for name in writer:
             await eventually(getattr(order, name).count)
         await workers.stop(worker)
         yield workers
@@ -227,7 +227,7 @@ async def test_rollback_makes_the_index_incomplete_and_its_rows_are_removed():
 
 @asynchronous
 async def test_search_fails_at_the_page_after_a_rollback(monkeypatch):
-    monkeypatch.setattr(finder, "PAGE_ROWS", 2)
+    monkeypatch.setattr(queries, "PAGE_ROWS", 2)
     app, order = program(by_customer=by_customer)
     async with filled(5, by_customer=by_customer) as workers:
         await workers.start(app)
@@ -317,7 +317,7 @@ async def test_store_without_the_protocol_stores_values_and_lists_keys():
 
 @asynchronous
 async def test_keys_lists_those_with_a_value_or_items(monkeypatch):
-    monkeypatch.setattr(finder, "PAGE_ROWS", 2)
+    monkeypatch.setattr(queries, "PAGE_ROWS", 2)
     app, order = program()
     async with run_app(app, workers=1):
         for key in ("a-value", "a-deleted", "b"):
@@ -438,7 +438,7 @@ async def test_joining_worker_with_an_outdated_record_keeps_writing_a_new_index(
     (old, old_order), (new, order), (late, _) = (
         program(slots=1, a=by_customer, **more) for more in ({}, {"b": open_cents}, {"b": open_cents})
     )
-    read_all, reads, gate = indexes.read_all, [], Gate()
+    read_all, reads, gate = writer.read_all, [], Gate()
 
     async def answer_late(client):
         reads.append(await read_all(client))
@@ -451,7 +451,7 @@ async def test_joining_worker_with_an_outdated_record_keeps_writing_a_new_index(
         first = await workers.start(old)
         await eventually(old_order.a.count)
         second = await workers.start(new)
-        monkeypatch.setattr(indexes, "read_all", answer_late)
+        monkeypatch.setattr(writer, "read_all", answer_late)
         joining = asyncio.create_task(workers.start(late))
         await gate.reached()
         await workers.stop(first)

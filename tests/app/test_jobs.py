@@ -18,7 +18,7 @@ import quorate.app as q
 from app import ticks
 from quorate import ConfigError, InvalidArgument
 from quorate.app.jobs.job import create_job
-from quorate.app.jobs.record import Active, Policy, Record, advance, trigger
+from quorate.app.jobs.record import Active, JobPolicy, Record, advance, trigger
 from quorate.app.jobs.schedule import Cron, Every, Schedule
 from quorate.app.placement import membership
 
@@ -27,7 +27,7 @@ Tick = q.Run
 
 
 def step(
-    record: Record, now: float, policy: Policy, schedule: Schedule = MINUTE, *, ended: dict[str, str] | None = None,
+    record: Record, now: float, policy: JobPolicy, schedule: Schedule = MINUTE, *, ended: dict[str, str] | None = None,
     alive: set[str] | None = None,
 ) -> list[Active]:  # fmt: skip
     return advance(record, "job", schedule, policy, now, ended or {}, alive or set())[0]
@@ -35,25 +35,25 @@ def step(
 
 def test_each_due_time_has_one_run() -> None:
     record = Record(after=30)
-    assert step(record, 59, Policy()) == []
-    (run,) = step(record, 60, Policy())
+    assert step(record, 59, JobPolicy()) == []
+    (run,) = step(record, 60, JobPolicy())
     assert run.id == "job@1970-01-01T00:01:00Z"
-    assert step(record, 61, Policy(), alive={run.id}) == []
-    step(record, 62, Policy(), ended={run.id: ""})
+    assert step(record, 61, JobPolicy(), alive={run.id}) == []
+    step(record, 62, JobPolicy(), ended={run.id: ""})
     assert [(ended.id, ended.outcome) for ended in record.history] == [(run.id, "done")]
 
 
 @pytest.mark.parametrize(("missed", "due"), [("once", [300]), ("all", [60, 120, 180, 240, 300]), ("skip", [])])
 def test_due_times_without_a_worker_follow_the_policy(missed: str, due: list[int]) -> None:
     record = Record(after=0)
-    runs = step(record, 330, Policy(missed=missed, overlap="allow"))  # type: ignore[arg-type]
+    runs = step(record, 330, JobPolicy(missed=missed, overlap="allow"))  # type: ignore[arg-type]
     assert [run.due for run in runs] == due
-    assert step(record, 331, Policy(), alive={run.id for run in runs}) == []
+    assert step(record, 331, JobPolicy(), alive={run.id for run in runs}) == []
 
 
 @pytest.mark.parametrize(("overlap", "begun", "waiting"), [("skip", 0, 0), ("queue", 0, 1), ("allow", 1, 0)])
 def test_run_that_overlaps_follows_the_policy(overlap: str, begun: int, waiting: int) -> None:
-    policy = Policy(overlap=overlap)  # type: ignore[arg-type]
+    policy = JobPolicy(overlap=overlap)  # type: ignore[arg-type]
     record = Record(after=0)
     (first,) = step(record, 60, policy)
     assert len(step(record, 120, policy, alive={first.id})) == begun
@@ -67,17 +67,17 @@ def test_run_may_be_annotated_with_an_alias() -> None:
     def report(tick): ...
 
     report.__annotations__["tick"] = "Tick"
-    assert create_job("report", report, MINUTE, Policy()).takes_run
+    assert create_job("report", report, MINUTE, JobPolicy()).takes_run
 
 
 def test_run_is_still_repeated_after_a_day_of_failures() -> None:
     run = Active("run", 0, 0, attempt=1440, begun=True)
-    step(Record(after=0, active=[run]), 1, Policy(retry=10_000), ended={run.id: "OSError"})
+    step(Record(after=0, active=[run]), 1, JobPolicy(retry=10_000), ended={run.id: "OSError"})
     assert (run.attempt, run.starts) == (1441, 61)
 
 
 def test_failed_run_is_repeated_under_its_id_with_growing_pauses() -> None:
-    record, policy = Record(after=0), Policy(retry=2)
+    record, policy = Record(after=0), JobPolicy(retry=2)
     (run,) = step(record, 60, policy)
     for now, attempt in ((61, 2), (70, 3)):
         assert step(record, now, policy, ended={run.id: "Oops"}) == []
@@ -89,7 +89,7 @@ def test_failed_run_is_repeated_under_its_id_with_growing_pauses() -> None:
 
 
 def test_jitter_delays_a_run_by_the_same_time_in_every_worker() -> None:
-    policy = Policy(jitter=20.0)
+    policy = JobPolicy(jitter=20.0)
     record, other = Record(after=0), Record(after=0)
     assert step(record, 60, policy) == step(other, 60, policy) == []
     (run,) = record.active
@@ -100,15 +100,15 @@ def test_jitter_delays_a_run_by_the_same_time_in_every_worker() -> None:
 
 def test_interrupted_run_is_repeated_at_once() -> None:
     record = Record(after=0)
-    (run,) = step(record, 60, Policy())
-    (again,) = step(record, 65, Policy())  # by a new owner, which runs nothing
+    (run,) = step(record, 60, JobPolicy())
+    (again,) = step(record, 65, JobPolicy())  # by a new owner, which runs nothing
     assert (again.id, again.attempt) == (run.id, 2)
 
 
 def test_triggered_run_keeps_to_the_policy_for_overlaps() -> None:
     record = Record(after=0)
-    trigger(record, "by hand", Policy(), 10)
-    trigger(record, "again", Policy(), 11)
+    trigger(record, "by hand", JobPolicy(), 10)
+    trigger(record, "again", JobPolicy(), 11)
     assert [run.id for run in record.active] == ["by hand"]
     assert [(ended.id, ended.outcome) for ended in record.history] == [("again", "skipped")]
 

@@ -13,11 +13,11 @@ import quorate.app as q
 from app.rig import PATIENCE, Counter, rigged, time_out, until
 from quorate import ConnectionLost, Rejected
 from quorate.app.admin.connection import open_admin
+from quorate.app.admin.requests import Write
 from quorate.app.core._core import OVERHEAD_BYTES
-from quorate.app.hosting.requests import Write
-from quorate.app.state.head import decode_head
+from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.wire import Call
 from quorate.app.state.store import Address
-from quorate.app.transport.wire import Call
 
 
 def declare_scanner(rig, pipeline=False):

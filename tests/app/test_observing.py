@@ -12,8 +12,8 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.playing import play
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded
-from quorate.app import checkup
-from quorate.app.hosting import problems
+from quorate.app.health import checks
+from quorate.app.stats import problems
 from quorate.testing import run_app
 
 
@@ -246,7 +246,7 @@ async def test_metrics_describe_a_worker_without_its_keys():
 
 @in_event_loop
 async def test_failing_health_is_a_problem_until_it_recovers(monkeypatch, caplog):
-    monkeypatch.setattr(checkup, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     app, account = bank()
     async with quorate.aio.local() as client, app.run(client, name="w") as running:

@@ -18,20 +18,19 @@ from quorate import NoQuorum, Overloaded, RequestTimeout, Unreachable
 from quorate.app.calling import caller
 from quorate.app.core import _core
 from quorate.app.core._core import Durations
-from quorate.app.hosting import activation, capacity, dispatcher, host, key_queue, watchdog
-from quorate.app.hosting.admission import Flood
-from quorate.app.hosting.requests import ADMIN
-from quorate.app.model import exceptions
-from quorate.app.state.head import decode_head
+from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.wire import ADMIN, Call
+from quorate.app.runtime import activation, capacity, endpoint, host, mailbox, watchdog
+from quorate.app.runtime.admission import Flood
 from quorate.app.state.store import Address
-from quorate.app.transport.wire import Call
+from quorate.app.values import exceptions
 
 
 @pytest.fixture(autouse=True)
 def _wide_margin(monkeypatch):
     """Refuse so early that the answer reaches its caller on a slow machine too."""
-    monkeypatch.setattr(key_queue, "MARGIN_SECONDS", PATIENCE)
-    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.8)
+    monkeypatch.setattr(mailbox, "MARGIN_SECONDS", PATIENCE)
+    monkeypatch.setattr(mailbox, "MARGIN_SHARE", 0.8)
 
 
 def declare(rig, **options):
@@ -327,7 +326,7 @@ async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
 
     pulse = Mock()
     pulse.has_stalled.return_value = False
-    receiver = dispatcher.RemoteDispatcher(
+    receiver = endpoint.RemoteDispatcher(
         Mock(host=_core.BaseHost({}, None, None, _core.Starter(None, None), None)), pulse, Idle(None, None)
     )
 
@@ -446,7 +445,7 @@ def test_burst_that_is_too_large_is_not_a_flood():
 
 @rigged
 async def test_calls_wait_only_briefly_during_a_flood(rig, monkeypatch):
-    monkeypatch.setattr(key_queue, "MARGIN_SHARE", 0.0)
+    monkeypatch.setattr(mailbox, "MARGIN_SHARE", 0.0)
     desk, gate, _ = declare(rig)
     await rig.start()
     first = await occupy(desk, gate)

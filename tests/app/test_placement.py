@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.app.model.slots import Declaration, Offer, claim_key
+from quorate.app.core.records.slots import Declaration, Offer, claim_key
 from quorate.app.placement.plan import RELEASES_MAX, Placer, next_plan
 from quorate.app.placement.table import Table, Worker
 

@@ -12,10 +12,12 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from quorate import CallFailed
-from quorate.app.hosting import agenda, host, problems
-from quorate.app.hosting.problems import KEPT_MAX, Problem, read_problems
-from quorate.app.jobs.record import Policy, Record, advance
+from quorate.app.delivery import scheduler
+from quorate.app.jobs.record import JobPolicy, Record, advance
 from quorate.app.jobs.schedule import Every
+from quorate.app.runtime import host
+from quorate.app.stats import problems
+from quorate.app.stats.problems import KEPT_MAX, Problem, read_problems
 
 app = q.App("problems")
 broken: set[str] = set()
@@ -72,7 +74,7 @@ async def report() -> None:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "RESTART_SECONDS", 0.01)
-    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     broken.clear()
 
@@ -190,7 +192,7 @@ def test_failed_job_is_shown_with_its_error_and_next_attempt() -> None:
 
 
 def test_finally_failed_job_is_shown_until_a_later_run_succeeds() -> None:
-    record, schedule, policy = Record(after=0), Every(60), Policy(retry=0)
+    record, schedule, policy = Record(after=0), Every(60), JobPolicy(retry=0)
     ((run,), _) = advance(record, "job", schedule, policy, 60, {}, set())
     advance(record, "job", schedule, policy, 61, {run.id: "Oops"}, set())
     ((later,), _) = advance(record, "job", schedule, policy, 120, {}, set())

@@ -12,9 +12,9 @@ from app.event_loop import in_event_loop
 from app.rig import until
 from app.stored_rows import DAY, database, hold, kinds, on_every_store, rows, store
 from quorate import Moved
-from quorate.app.hosting import orphans
+from quorate.app.core.records.head import decode_head
+from quorate.app.delivery import orphans
 from quorate.app.placement.table import RECEIPTS
-from quorate.app.state.head import decode_head
 from quorate.testing import run_app
 
 __all__ = ["database", "store"]

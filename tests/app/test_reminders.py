@@ -19,7 +19,8 @@ from app.shop import Cart
 from app.shop import app as shop
 from app.test_workers import spread
 from quorate import CallFailed, Indeterminate
-from quorate.app.hosting import agenda, host, queues
+from quorate.app.delivery import fair_queue, scheduler
+from quorate.app.runtime import host
 from quorate.testing import run_app
 
 app = q.App("reminders")
@@ -57,7 +58,7 @@ class Deaf(q.Component[str]):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
-    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     story.clear()
 
 
@@ -182,8 +183,8 @@ async def test_clock_of_a_test_passes_a_timer_and_a_reminder_of_the_same_moment(
 async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
     keys: int, names: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agenda, "HINTS_MAX", 8)
-    monkeypatch.setattr(queues, "HINTS_MAX", 8)
+    monkeypatch.setattr(scheduler, "HINTS_MAX", 8)
+    monkeypatch.setattr(fair_queue, "HINTS_MAX", 8)
     app, delivered, sizes = q.App("many"), [], []
     delays = (10, 100, 86_400)
 

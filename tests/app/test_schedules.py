@@ -12,9 +12,9 @@ import pytest
 
 from quorate import ConfigError
 from quorate.app.core._core import slot_of
-from quorate.app.jobs.record import Policy, Record, advance
+from quorate.app.core.records.slots import Offer, Timing
+from quorate.app.jobs.record import JobPolicy, Record, advance
 from quorate.app.jobs.schedule import Cron, Every
-from quorate.app.model.slots import Offer, Timing
 from quorate.app.placement.plan import next_plan
 from quorate.app.placement.table import Worker
 
@@ -25,7 +25,7 @@ def run_all(record, schedule, now, **policy):
     """Let runs end at once. Return their due times, and the time of the next step."""
     dues, runs = [], []
     while True:
-        runs, again = advance(record, "job", schedule, Policy(**policy), now, {run.id: "" for run in runs}, set())
+        runs, again = advance(record, "job", schedule, JobPolicy(**policy), now, {run.id: "" for run in runs}, set())
         dues += [run.due for run in runs]
         if not runs:
             assert again > now, "a busy loop"
@@ -104,7 +104,7 @@ def test_catching_up_skips_new_times_only_if_the_job_is_slower_than_its_schedule
     record, ends, starts = Record(0), {}, {}
     for now in range(55, 600):
         ended, alive = {id: "" for id in ends if ends[id] == now}, {id for id in ends if ends[id] > now}
-        for run in advance(record, "job", Every(10), Policy("all"), now, ended, alive, since=55)[0]:
+        for run in advance(record, "job", Every(10), JobPolicy("all"), now, ended, alive, since=55)[0]:
             assert not alive
             ends[run.id], starts[run.due] = now + takes, now
     assert list(starts)[:5] == [10, 20, 30, 40, 50]
@@ -127,9 +127,9 @@ def test_clock_that_was_a_day_behind_repeats_no_past_runs():
 
 def test_runs_that_a_wrong_clock_has_planned_are_dropped():
     record = Record(0)
-    advance(record, "job", Every(60), Policy("all", jitter=5), DAY, {}, set())
+    advance(record, "job", Every(60), JobPolicy("all", jitter=5), DAY, {}, set())
     (run,) = record.active
-    advance(record, "job", Every(60), Policy("all"), DAY, {run.id: "Oops"}, set())
+    advance(record, "job", Every(60), JobPolicy("all"), DAY, {run.id: "Oops"}, set())
     assert run_all(record, Every(60), 2, missed="all")[0] == [60], "its repetition does not wait for a day"
     assert run_all(record, Every(60), 120, missed="all")[0] == [120]
 

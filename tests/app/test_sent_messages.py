@@ -14,7 +14,7 @@ import quorate.app as q
 from app.rig import Counter, Gate, rigged, until
 from app.stored_rows import count_messages
 from quorate import CallFailed, ConnectionLost
-from quorate.app.hosting import agenda, outbox
+from quorate.app.delivery import outbox, scheduler
 from quorate.app.state import view
 
 
@@ -148,7 +148,7 @@ async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set
     await until(inbox.at("b").received, [1, 2])
     assert len(attempts) == 5
     for number, (earlier, later) in enumerate(itertools.pairwise(attempts)):
-        assert later - earlier >= agenda.RETRY_SECONDS * 2**number
+        assert later - earlier >= scheduler.RETRY_SECONDS * 2**number
     await until(lambda: rig.count_failures("negative"), 1)
 
 

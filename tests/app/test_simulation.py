@@ -10,7 +10,7 @@ import pytest
 
 from app.simulation import Process, Simulation, run
 from quorate.api import op
-from quorate.app.state import cluster
+from quorate.app.stores import cluster
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -17,10 +17,10 @@ from postgres.ledger import KEYS, deposit, eventually, make_app
 from quorate.app.admin.archive import write_archive
 from quorate.app.admin.removal import REMOVING
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.model.slots import Declaration
+from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import MARKERS
-from quorate.app.state.cluster import ClusterRows
 from quorate.app.state.store import Row
+from quorate.app.stores.cluster import ClusterRows
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["deployments", "service_url"]

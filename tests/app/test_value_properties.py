@@ -19,10 +19,11 @@ import pytest
 
 import quorate.app as q
 from quorate import CallFailed, ConfigError, InvalidArgument
-from quorate.app.model.annotations import is_record
-from quorate.app.model.checks import Checks
-from quorate.app.model.codec import ENCODING_ERRORS, Codec
+from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.model.methods import Method
+from quorate.app.values.annotations import is_record
+from quorate.app.values.checks import Checks
+from quorate.app.values.codec import Codec
 
 
 class Color(enum.Enum):

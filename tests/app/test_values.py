@@ -19,8 +19,8 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.playing import play
 from quorate import CallFailed, InvalidArgument
-from quorate.app.model.codec import Codec
-from quorate.app.model.exceptions import Exceptions
+from quorate.app.values.codec import Codec
+from quorate.app.values.exceptions import Exceptions
 from quorate.testing import run_app
 
 

@@ -19,8 +19,8 @@ import quorate.app as q
 from app.event_loop import in_event_loop
 from app.rig import adjust_pauses, until
 from quorate import InvalidArgument, Unsupported
-from quorate.app.model.codec import Codec
 from quorate.app.model.methods import Method
+from quorate.app.values.codec import Codec
 
 T = TypeVar("T")
 

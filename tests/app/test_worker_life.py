@@ -18,9 +18,9 @@ from quorate import (
     Moved,
 )
 from quorate.app.calling import reference
-from quorate.app.hosting import host
+from quorate.app.core.records.wire import Call, Message
 from quorate.app.placement import membership
-from quorate.app.transport.wire import Call, Message
+from quorate.app.runtime import host
 
 
 def test_worker_leaves_at_once_although_no_worker_takes_its_daemon() -> None:

@@ -19,12 +19,12 @@ import quorate.aio
 from app.shop import Cart, Ledger, app
 from quorate import CallFailed, Indeterminate, Moved
 from quorate.app.core._core import BaseHost, Deadlines, Starter
-from quorate.app.hosting.dispatcher import RemoteDispatcher
+from quorate.app.core.records.wire import Call
 from quorate.app.placement.plan import Decisions, Placer
 from quorate.app.placement.table import Table
+from quorate.app.runtime.endpoint import RemoteEndpoint
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import Call
 
 KEYS = [f"customer-{number}" for number in range(30)]
 
@@ -192,7 +192,7 @@ def test_call_on_a_connection_that_begins_while_the_worker_leaves_has_not_happen
         unused = Mock(host=BaseHost({}, None, None, Starter(None, None), None))
         loop = asyncio.get_running_loop()
         server, peers = (
-            Server("shop", b"secret", lambda connection: RemoteDispatcher(unused, Mock(), connection)),
+            Server("shop", b"secret", lambda connection: RemoteEndpoint(unused, Mock(), connection)),
             Peers("shop", "caller", b"secret", Deadlines(loop)),
         )  # fmt: skip
         opening = asyncio.ensure_future(peers.connect("w1", await server.start("127.0.0.1:0")))

@@ -22,7 +22,9 @@ from node.clusters import Cluster
 from node.test_unknown_peers import hello
 from postgres.conftest import cluster
 from quorate import CallFailed, Indeterminate, Overloaded, RequestTimeout
-from quorate.app.hosting import key_queue, verdict, vitals
+from quorate.app.health import monitor
+from quorate.app.health import status as health_status
+from quorate.app.runtime import mailbox
 from quorate.node.metrics import metrics_text
 from quorate.store import commands
 
@@ -147,7 +149,7 @@ async def test_failing_calls_raise_an_alert(part, calls, patient):
 @in_event_loop
 async def test_overloaded_key_raises_an_alert(patient, monkeypatch):
     for limit in "QUEUE_MAX", "CALLS_MAX":
-        monkeypatch.setattr(key_queue, limit, 100)
+        monkeypatch.setattr(mailbox, limit, 100)
     async with situation(patient, "QuorateKeyOverloaded") as (_, after):
         patient.broken.add("surgeon")
         calls = [asyncio.ensure_future(patient.ward("a").operate()) for _ in range(110)]
@@ -173,7 +175,7 @@ async def test_messages_for_a_component_without_a_worker_raise_alerts(patient, m
     async with quorate.aio.local() as client, worker(patient, client, labels=[]):
         async with worker(clinic(), client, "w2"):
             before = await scrape_with(patient, "health", status="healthy")
-        monkeypatch.setattr(verdict, "LATE_SECONDS", 0.0)
+        monkeypatch.setattr(health_status, "LATE_SECONDS", 0.0)
         await patient.ward("a").refer("lab")
         after = await scrape_with(patient, "health_reason", reason="messages_waiting")
     check_alerts(WORKERS, before, after, "QuorateSlotsWithoutOwner", "QuorateBacklog")
@@ -214,7 +216,7 @@ async def test_stuck_run_raises_an_alert_also_in_a_worker_without_the_workflow(p
 @needs_promtool
 @in_event_loop
 async def test_key_that_reports_trouble_raises_an_alert(patient, monkeypatch):
-    monkeypatch.setattr("quorate.app.checkup.PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.app.health.checks.PAUSE_SECONDS", 0.05)
     async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):
         await patient.ward("a").visit()
         patient.broken.add("oxygen")
@@ -225,7 +227,7 @@ async def test_key_that_reports_trouble_raises_an_alert(patient, monkeypatch):
 @in_event_loop
 async def test_blocked_event_loop_raises_an_alert(patient, monkeypatch):
     async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):
-        monkeypatch.setattr(vitals, "STALE_SECONDS", 0.1)
+        monkeypatch.setattr(monitor, "STALE_SECONDS", 0.1)
         time.sleep(0.1)
         after.append(patient.scrape())
 

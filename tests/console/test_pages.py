@@ -16,7 +16,7 @@ from app.admin.bank import Account
 from app.admin.conftest import Shell, on_every_store
 from cli.running import PATIENCE, Command, invoke, until
 from quorate import aio
-from quorate.app.hosting import traffic
+from quorate.app.stats import traffic
 from quorate.app.sync import SyncRunning
 from quorate.backends.urls import is_service_url
 from quorate.cli.commands.status import query_members

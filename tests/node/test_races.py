@@ -74,12 +74,12 @@ def ask():
         pass
     print("answered")
 
-asker = threading.Thread(target=ask)
-asker.start()
+index_client = threading.Thread(target=ask)
+index_client.start()
 ctypes.PyDLL(sys.argv[1]).slow_down()
 go.set()
 run.stop()
-asker.join()
+index_client.join()
 """
 
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 @contextlib.asynccontextmanager
 async def bare_store(url, app="shop"):
     """A store without a cluster."""
-    from quorate.app.state.postgres.catalog import Catalog
+    from quorate.app.stores.postgres.catalog import Catalog
 
     with contextlib.closing(Catalog(url, app)) as catalog:
         store = catalog.open_store(await catalog.register(), await catalog.claim("test"))

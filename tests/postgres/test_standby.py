@@ -10,9 +10,9 @@ from postgres.ledger import PATIENCE, command, eventually, make_app
 from postgres.setups import role_of
 from postgres.test_conformance import bare_store
 from quorate import aio
-from quorate.app.model.slots import claim_key
-from quorate.app.state.binding import open_store
+from quorate.app.core.records.slots import claim_key
 from quorate.app.state.store import Address, Commit
+from quorate.app.stores.binding import open_store
 from quorate.errors import CallFailed, Indeterminate, Moved, QuorateError, Unreachable
 from quorate.testing import PgBouncer
 

@@ -8,7 +8,7 @@ from app import test_transfer as shared
 from app.test_transfer import check, failing_after, fill, rows_of, run
 from postgres.ledger import deposit
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.state.cluster import ClusterRows
+from quorate.app.stores.cluster import ClusterRows
 from quorate.errors import ConfigError
 
 __all__ = ["run"]
@@ -21,8 +21,8 @@ class TestTransfer(shared.TestTransfer):
 
     @pytest.fixture
     def writers(self):
-        from quorate.app.state.postgres.catalog import Catalog
-        from quorate.app.state.postgres.store import PostgresStore
+        from quorate.app.stores.postgres.catalog import Catalog
+        from quorate.app.stores.postgres.store import PostgresStore
 
         return [(StoppedApp, "_write"), (ClusterRows, "_write"), (Catalog, "assign"), (PostgresStore, "restore")]
 

@@ -13,14 +13,15 @@ from datetime import timedelta
 from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.core._core import RuntimeFinder
-from quorate.app.hosting.vitals import Vitals
+from quorate.app.core.durations import Duration
+from quorate.app.core.records.slots import Declaration
+from quorate.app.health.metrics import CallStatistics, Source, add_to_registry
+from quorate.app.health.monitor import HealthMonitor
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
-from quorate.app.jobs.record import Missed, Overlap, Policy, Record, create_policy
+from quorate.app.jobs.record import JobPolicy, Missed, Overlap, Record, create_policy
 from quorate.app.jobs.schedule import Cron, Every, Schedule
-from quorate.app.metrics import CallStatistics, Source, add_to_registry
-from quorate.app.model.clock import Duration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware
@@ -28,7 +29,6 @@ from quorate.app.model.index import list_keys
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, cast
 from quorate.app.model.resources import Lifespan, Provided
-from quorate.app.model.slots import Declaration
 from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import replace_certificate
 from quorate.app.placement.table import Worker
@@ -310,7 +310,7 @@ class App:
         """
         return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
 
-    def _job(self, name: str, schedule: Schedule, policy: Policy) -> Callable[[F], F]:
+    def _job(self, name: str, schedule: Schedule, policy: JobPolicy) -> Callable[[F], F]:
         def decorate(function: F) -> F:
             job = create_job(name or function.__name__, function, schedule, policy)
             if job.name in self.jobs:
@@ -351,7 +351,7 @@ class App:
         Callers and workers both need it. Raises ConfigError without opentelemetry-api.
         """
         try:
-            from quorate.app.tracing import Tracing
+            from quorate.app.health.tracing import Tracing
         except ImportError as error:
             raise ConfigError("tracing needs OpenTelemetry: pip install opentelemetry-api") from error
         self.extensions.add_observer(Tracing(tracer_provider))
@@ -362,10 +362,10 @@ class App:
         In the multiprocess mode of prometheus-client, pass the registry that has the ``MultiProcessCollector``. It then
         shows the workers of all processes. Raises ConfigError without prometheus-client.
         """
-        add_to_registry(registry, Source(self.name, self.version, self.statistics(), self._vitals))
+        add_to_registry(registry, Source(self.name, self.version, self.statistics(), self._monitor))
 
-    def _vitals(self) -> list[Vitals]:
-        return [running.vitals for running in self._running if running.vitals is not None]
+    def _monitor(self) -> list[HealthMonitor]:
+        return [running.monitor for running in self._running if running.monitor is not None]
 
     def statistics(self) -> CallStatistics:
         """Return the statistics that the metrics export. Counting starts at the first call of this method."""

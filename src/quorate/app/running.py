@@ -20,26 +20,20 @@ from quorate import aio
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
+from quorate.app.admin.handler import RequestHandler
 from quorate.app.calling.caller import Caller
-from quorate.app.checkup import watch_declarations, watch_health
+from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.core._core import THREADS, Deadlines
-from quorate.app.hosting.asking import Asker
-from quorate.app.hosting.dispatcher import Dispatcher, Recipients, RemoteDispatcher
-from quorate.app.hosting.facilities import Facilities
-from quorate.app.hosting.host import Host
-from quorate.app.hosting.indexes import Indexes
-from quorate.app.hosting.janitor import Janitor
-from quorate.app.hosting.maintenance import Maintenance
-from quorate.app.hosting.neighbor import watch_neighbor
-from quorate.app.hosting.orphans import watch_orphans
-from quorate.app.hosting.problems import PROBLEMS, Problems
-from quorate.app.hosting.tasks import Tasks
-from quorate.app.hosting.topics import Topics
-from quorate.app.hosting.vitals import Vitals
-from quorate.app.hosting.watchdog import Watchdog
+from quorate.app.core.records.wire import End, HandOver, SendAnswer
+from quorate.app.delivery.orphans import watch_orphans
+from quorate.app.health.checks import watch_declarations, watch_health
+from quorate.app.health.metrics import share_metrics
+from quorate.app.health.monitor import HealthMonitor
+from quorate.app.health.reachability import watch_neighbor
+from quorate.app.indexes.client import IndexClient
+from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
-from quorate.app.jobs.scheduler import Scheduler
-from quorate.app.metrics import share_metrics
+from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
@@ -52,14 +46,20 @@ from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.table import NEWEST_FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.state.binding import open_store
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
+from quorate.app.runtime.environment import Environment
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.tasks import Tasks
+from quorate.app.runtime.topics import Topics
+from quorate.app.runtime.watchdog import Watchdog
 from quorate.app.state.key import Storage
 from quorate.app.state.store import StateStore
+from quorate.app.stats.problems import PROBLEMS, Problems
+from quorate.app.stores.binding import open_store
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
-from quorate.app.transport.wire import End, HandOver, SendAnswer
 from quorate.app.workflows.engine import Engine, programs_of
 from quorate.app.workflows.stuck import count_stuck_runs
 from quorate.errors import ConfigError
@@ -107,7 +107,7 @@ class Running:
         self.clock = Clock()
         self.lifespans = app.lifespans
         self.used: dict[Any, None] | None = None
-        """A test may replace these three attributes before ``async with``. See :class:`Facilities` for ``used``."""
+        """A test may replace these three attributes before ``async with``. See :class:`Environment` for ``used``."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns the replacement of this object in the child of a fork."""
         self._is_entered = False
@@ -123,12 +123,12 @@ class Running:
         self._stop_seconds = stop_seconds
         self._stack = contextlib.AsyncExitStack()
         self.host: Host | None = None
-        self.vitals: Vitals | None = None
-        self.indexes: Indexes | None = None
+        self.monitor: HealthMonitor | None = None
+        self.indexes: IndexWriter | None = None
         self.membership: Membership | None = None
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
-        self.scheduler: Scheduler | None = None
+        self.scheduler: JobScheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
 
     # Start and stop
@@ -153,9 +153,9 @@ class Running:
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
-            self._asker = Asker(self.caller, self.watcher, lambda: self.name)
+            self._index_client = IndexClient(self.caller, self.watcher, lambda: self.name)
             self.runtime = Runtime(
-                self.app.extensions, loop, threads, self.clock, self.caller.reference, self._asker.search
+                self.app.extensions, loop, threads, self.clock, self.caller.reference, self._index_client.search
             )
             stack.callback(
                 self.caller.end,
@@ -217,33 +217,33 @@ class Running:
             await guard.require("store=")
         tasks, problems = Tasks(), Problems()
         stack.push_async_callback(tasks.close)
-        facilities = Facilities(self.runtime, tasks, self.deadlines, problems, used=self.used)
+        environment = Environment(self.runtime, tasks, self.deadlines, problems, used=self.used)
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
         storage = Storage(self.store, self.clock, guard, expiries)
-        self.host = host = Host(definitions, facilities, storage, self.watcher, self.caller, self.provide)
+        self.host = host = Host(definitions, environment, storage, self.watcher, self.caller, self.provide)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
-            self.scheduler = Scheduler(host, table, definitions["jobs"], jobs)
+            self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
-            self.resources.add({Scheduler: self.scheduler})
+            self.resources.add({JobScheduler: self.scheduler})
         if programs := programs_of(definitions):
             self.engine = Engine(host, self.caller, table, programs, self.resources)
             self.resources.add({Engine: self.engine})
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
-        runtime = host.facilities.runtime
-        self.vitals = vitals = Vitals(host, self.store, self.watcher, lambda: count_stuck_runs(table, runtime))
-        self.indexes = indexes = Indexes(definitions, storage.indexers, binding, host, self._asker, guard)
+        runtime = host.environment.runtime
+        self.monitor = monitor = HealthMonitor(host, self.store, self.watcher, lambda: count_stuck_runs(table, runtime))
+        self.indexes = indexes = IndexWriter(definitions, storage.indexers, binding, host, self._index_client, guard)
         stack.callback(indexes.close)
-        maintenance = Maintenance(host, definitions, self.store, vitals, indexes)
+        maintenance = RequestHandler(host, definitions, self.store, monitor, indexes)
         stack.callback(maintenance.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
         recipients = Recipients(host, topics, maintenance.receive, self._take_over)
-        accept = functools.partial(RemoteDispatcher, recipients, watchdog)
+        accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption)
         listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
         address = await server.start(listen)
@@ -271,8 +271,8 @@ class Running:
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
-        here.channel = dispatcher = Dispatcher(recipients, here.receive)
-        stack.callback(dispatcher.leave)
+        here.channel = endpoint = Endpoint(recipients, here.receive)
+        stack.callback(endpoint.leave)
         stack.push_async_callback(host.stop)
         tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
@@ -282,10 +282,10 @@ class Running:
             self.name, definitions.values(), self.watcher, self.store, host.orphans, self.membership.reconsider
         )
         background += [host.courier.watch_stalls(), orphans]
-        background += [vitals.run(self.name), share_metrics(self.app.name)]
+        background += [monitor.run(self.name), share_metrics(self.app.name)]
         for work in background:
             stack.callback(tasks.start(work).cancel)
-        await stack.enter_context(contextlib.closing(Janitor(host, definitions.values(), storage, table))).start()
+        await stack.enter_context(contextlib.closing(ExpiryScan(host, definitions.values(), storage, table))).start()
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins

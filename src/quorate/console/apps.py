@@ -20,10 +20,10 @@ from quorate.app.admin.indexes import Search, find_matches, list_indexes
 from quorate.app.admin.readers import open_reader
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
-from quorate.app.admin.values import key_of
 from quorate.app.jobs import Record
 from quorate.app.placement.history import History
 from quorate.app.state.store import Address
+from quorate.app.values.json import key_of
 from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.console.query import Query
 from quorate.errors import InvalidArgument, NotHappened

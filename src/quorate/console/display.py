@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
-from quorate.app.admin.values import key_of, timestamp
+from quorate.app.values.json import key_of, timestamp
 
 __all__ = ["FILTERS", "HISTORY_SECONDS", "Chart", "chart", "duration", "link", "text"]
 

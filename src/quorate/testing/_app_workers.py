@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from quorate.app import Running
+from quorate.app.core.records.wire import PING, Call
 from quorate.app.placement.plan import next_plan
-from quorate.app.state.binding import CLUSTER
 from quorate.app.state.store import StateStore
-from quorate.app.transport.wire import PING, Call
+from quorate.app.stores.binding import CLUSTER
 from quorate.errors import QuorateError
 
 __all__ = ["empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
@@ -26,8 +26,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
     if not isinstance(store, str) or store.strip().lower() in ("", CLUSTER):
         yield CLUSTER if store is None else store
         return
-    from quorate.app.state.postgres.database import Database
-    from quorate.app.state.postgres.url import parse_url
+    from quorate.app.stores.postgres.database import Database
+    from quorate.app.stores.postgres.url import parse_url
 
     url = f"{store.strip()}{'&' if '?' in store else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
     with contextlib.closing(Database(parse_url(url))) as database:

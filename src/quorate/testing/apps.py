@@ -21,10 +21,11 @@ from typing import Any, Final, final
 from quorate import aio
 from quorate.app import App, Component, Running, WorkflowHandle
 from quorate.app.calling.reference import Reference
-from quorate.app.hosting.activation import Activation
-from quorate.app.hosting.host import Host
-from quorate.app.model.clock import Alarm, Clock, Duration, to_seconds, use_outside
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.model.clock import Alarm, Clock, use_outside
 from quorate.app.model.resources import Provided
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.workflows.control import export_journal
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
@@ -175,7 +176,7 @@ class AppRig:
         if activation.owned.activations.get(activation.key) is not activation:
             return None
         hosts = (worker.host for worker in self.workers if worker.host is not None)
-        return next((host for host in hosts if host.facilities is activation.facilities), None)
+        return next((host for host in hosts if host.environment is activation.environment), None)
 
     def _passivate(self, host: Host, activation: Activation) -> None:
         """Deactivate a key that has been idle by the test's clock, so that its timers end as they do in production."""

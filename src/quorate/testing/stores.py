@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, get_args
 
-from quorate.app.model.slots import SlotId
+from quorate.app.core.records.slots import SlotId
 from quorate.app.state.store import (
     TIMED,
     Address,

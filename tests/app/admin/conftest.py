@@ -10,7 +10,7 @@ from app.admin import bank
 from app.conftest import address, url
 from postgres.conftest import cluster, installed
 from quorate.app import Retry
-from quorate.app.hosting import agenda, outbox
+from quorate.app.delivery import outbox, scheduler
 from quorate.app.sync import SyncRunning
 from quorate.cli import main
 from quorate.testing import PostgresServer
@@ -73,4 +73,4 @@ def worker(url, store):
 def impatient(monkeypatch):
     """Sets a message aside after its first failure."""
     monkeypatch.setattr(outbox, "RETRY", Retry(attempts=1, pause=0.01))
-    monkeypatch.setattr(agenda, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)

@@ -12,8 +12,8 @@ import pytest
 
 import quorate.app as q
 from quorate.app.admin.arguments import parse_arguments
-from quorate.app.model.codec import Codec
 from quorate.app.model.methods import Method
+from quorate.app.values.codec import Codec
 from quorate.errors import InvalidArgument
 
 LONG = "1234567890123456789.01"

@@ -8,8 +8,8 @@ from app.admin.bank import Account, Card, app
 from app.admin.conftest import on_every_store
 from app.rig import until
 from app.stored_rows import mentions, rows
+from quorate.app.delivery import receipts
 from quorate.app.placement.table import RECEIPTS
-from quorate.app.state import receipts
 from quorate.app.sync import SyncRunning
 
 CARD = "00000000-0000-0000-0000-000000000007"

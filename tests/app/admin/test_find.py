@@ -19,7 +19,7 @@ from app.rig import new_node
 from app.test_transfer import rows_of
 from cli.running import PATIENCE, until
 from quorate.app.admin.archive import Checksum
-from quorate.app.hosting import asking
+from quorate.app.indexes import client as index_client
 from quorate.app.placement.table import IMPORTED, MARKERS
 from quorate.app.state.store import Row
 from quorate.app.sync import SyncRunning
@@ -189,7 +189,7 @@ asyncio.run(main())
 @pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_FB1F381_PYTHON is not set")
 @on_every_store
 def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url, store, monkeypatch):
-    monkeypatch.setattr(asking, "READY_SECONDS", 0.0)
+    monkeypatch.setattr(index_client, "READY_SECONDS", 0.0)
 
     @contextlib.contextmanager
     def old_worker():

@@ -22,11 +22,11 @@ from app.stories.actors import SLOTS, FaultyStore, declare
 from app.stories.plot import KEYS
 from app.stories.referee import Referee
 from quorate import QuorateError
+from quorate.app.core.records.head import decode_head
 from quorate.app.placement.table import DRAINS
-from quorate.app.state import binding
-from quorate.app.state.cluster import ClusterStore
-from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
+from quorate.app.stores import binding
+from quorate.app.stores.cluster import ClusterStore
 
 SHORT_SECONDS_MAX = 3.0
 EFFECT_SECONDS = 0.02

@@ -17,8 +17,8 @@ import msgspec
 from app.rig import PATIENCE
 from app.workflows.plot import HOUR, MAIN, RETENTION, Referee, declare
 from quorate import Indeterminate, InvalidArgument, NoQuorum, QuorateError
-from quorate.app.state.head import decode_head
-from quorate.app.workflows.journal import Entry, Record
+from quorate.app.core.records.head import decode_head
+from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.testing import run_app
 
 EFFECT_SECONDS = 0.02
@@ -172,11 +172,11 @@ class Story:
             return version
         for row in changes.entries:
             if row.kind == "item" and row.value and row.name.startswith(b"journal/"):
-                entry = msgspec.msgpack.decode(row.value, type=Entry)
+                entry = msgspec.msgpack.decode(row.value, type=JournalEntry)
                 if entry.position and (entry.name == "step" or entry.name.endswith(".write")):
                     referee.recorded.add(msgspec.msgpack.decode(entry.arguments)[0])
         for value in decode_head(changes.head or b"").value:
-            record = msgspec.msgpack.decode(value, type=Record)
+            record = msgspec.msgpack.decode(value, type=RunRecord)
             referee.expect(record.status != "stuck", f"a run is stuck at {record.line}: {record.reason}")
             if changes.address.key.decode() == MAIN and record.status != "running":
                 referee.ending = record.status

@@ -17,7 +17,7 @@ from app.workflows import fragile
 from app.workflows.scripted import DAY, Payment, World, in_world
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
-from quorate.app import checkup
+from quorate.app.health import checks
 from quorate.app.workflows import loop, replay, stored
 from quorate.testing import run_app
 
@@ -357,7 +357,7 @@ def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
 
 @in_event_loop
 async def test_removed_workflow_keeps_its_runs(caplog, monkeypatch):
-    monkeypatch.setattr(checkup, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.01)
     world, without = World(), q.App("flows")
     async with quorate.aio.local() as client, world.app.connect(client):
         async with world.app.run(client):

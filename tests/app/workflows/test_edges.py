@@ -10,8 +10,8 @@ import quorate.app as q
 from app.rig import PATIENCE, until
 from app.workflows.scripted import DAY, in_world
 from quorate import InvalidArgument, Rejected
-from quorate.app.hosting.erasing import serve_erasing
-from quorate.app.hosting.requests import Erase
+from quorate.app.admin.erase import serve_erasing
+from quorate.app.admin.requests import Erase
 from quorate.app.state.store import Address
 from quorate.app.workflows import attempts, stored
 from quorate.app.workflows.driver import Driver

@@ -9,8 +9,8 @@ from app.event_loop import in_event_loop
 from app.rig import ignore_unaccepted_sockets
 from app.workflows.plot import Plot
 from app.workflows.story import Story, mixed_faults, single_faults
+from quorate.app.cleanup import sweeps
 from quorate.app.placement import plan
-from quorate.app.state import sweeps
 from quorate.app.workflows.attempts import Attempt
 from quorate.app.workflows.driver import Driver
 

@@ -12,7 +12,7 @@ from app.workflows.scripted import DAY, World, in_world, running
 from quorate import InvalidArgument
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.runs import control_runs, count_runs, list_runs
-from quorate.app.hosting.backlog import BacklogCounter
+from quorate.app.health.backlog import BacklogCounter
 from quorate.app.workflows import component
 from quorate.app.workflows.control import workflows_of
 
@@ -84,7 +84,7 @@ async def test_operator_ends_a_run_whose_step_is_running(world):
 async def test_failing_step_is_listed_among_the_problems_until_it_succeeds(world):
     world.failures["a"] = 1
     await world.run(lambda self, input: self.do("a"))
-    problems = world.rig.running.host.facilities.problems._problems
+    problems = world.rig.running.host.environment.problems._problems
     assert [(one.subject, one.action, one.error) for one in problems["Flow"].values()] == [
         ("Flow 'run'", "do", "ConnectionError: a is away")
     ]

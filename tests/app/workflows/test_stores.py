@@ -11,7 +11,7 @@ from app.event_loop import in_event_loop
 from app.rig import PATIENCE, until
 from app.workflows.scripted import Declined, Payment, World
 from quorate import Unsupported
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.stores.cluster import ClusterStore
 
 __all__ = ["database", "store"]
 

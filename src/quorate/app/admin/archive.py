@@ -18,7 +18,7 @@ import xxhash
 
 from quorate.app.admin.removal import REMOVING
 from quorate.app.core._core import slot_of
-from quorate.app.model.slots import Declaration
+from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import FORMAT, MARKERS, NEWEST_FORMAT
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported

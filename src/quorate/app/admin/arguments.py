@@ -17,8 +17,8 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.app.admin.values import Number, from_json, parse_json, to_json
 from quorate.app.model.methods import Method
+from quorate.app.values.json import Number, from_json, parse_json, to_json
 from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["parse_arguments"]

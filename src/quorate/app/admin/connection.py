@@ -14,18 +14,18 @@ from typing import Any, Final, TypeVar, final
 import msgspec
 
 from quorate.aio import Client
+from quorate.app.admin.requests import Erase, Release, Request, Settle, Write
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import Deadlines
-from quorate.app.hosting.requests import ADMIN, Erase, Release, Request, Settle, Write
+from quorate.app.core.records.failures import decode_error
+from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.wire import ADMIN, Call, Failure, Reply
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.encryption import Encryption
-from quorate.app.transport.failures import decode_error
 from quorate.app.transport.peers import Peers
-from quorate.app.transport.wire import Call, Failure, Reply
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable, Unsupported
 
 __all__ = ["APPS", "Admin", "NoWorker", "app_names", "listed", "open_admin"]

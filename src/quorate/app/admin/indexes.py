@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.state import Document
-from quorate.app.admin.values import key_fields, to_json
-from quorate.app.hosting.asking import able_workers
-from quorate.app.hosting.finder import describe_progress
-from quorate.app.hosting.requests import ParseQuery
+from quorate.app.indexes.builds import Build, Builds, lacking, read_builds
+from quorate.app.indexes.client import able_workers
+from quorate.app.indexes.queries import describe_progress
+from quorate.app.indexes.requests import ParseQuery
 from quorate.app.model.search import Count, Find, Hit, IndexNotReady, Page, Query
-from quorate.app.placement.builds import Build, Builds, lacking, read_builds
+from quorate.app.values.json import key_fields, to_json
 from quorate.errors import InvalidArgument
 
 __all__ = ["Search", "count_matches", "find_matches", "list_indexes"]

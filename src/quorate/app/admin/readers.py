@@ -9,10 +9,17 @@ from typing import TypeAlias, TypeVar, final
 import msgspec
 
 from quorate.app.admin.connection import Admin, NoWorker
-from quorate.app.hosting.requests import Entries, Keys, Listed, Load, Request, Scan
-from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, open_catalog, read_record
-from quorate.app.state.cluster import ClusterStore
-from quorate.app.state.store import Address, Entry, Kind, Row, StateStore
+from quorate.app.admin.requests import Entries, Keys, Load, Request, Scan
+from quorate.app.state.store import Address, Entry, Kind, Listed, Row, StateStore
+from quorate.app.stores.binding import (
+    CLUSTER,
+    StoreRecord,
+    check_finished,
+    find_registration,
+    open_catalog,
+    read_record,
+)
+from quorate.app.stores.cluster import ClusterStore
 from quorate.errors import LimitExceeded, Unreachable
 
 __all__ = ["Reader", "open_reader"]
@@ -74,7 +81,7 @@ Reader: TypeAlias = StateStore | WorkerReader
 @contextlib.asynccontextmanager
 async def open_reader(admin: Admin, url: str = CLUSTER) -> AsyncIterator[Reader]:
     """Open the store that an app has recorded. ``url`` is used only if that is a database."""
-    record = (await read_record(admin.client))[0] or Record()
+    record = (await read_record(admin.client))[0] or StoreRecord()
     check_finished(admin.name, record)
     if record.identity == CLUSTER:
         yield ClusterStore(admin.client)

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from quorate.api import op
 from quorate.app.admin.connection import Admin, listed
+from quorate.app.admin.requests import Write
 from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.hosting.requests import Write
-from quorate.app.model.slots import Declaration, Offer
+from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.placement.table import (
     FORMAT,
     PLACES,
@@ -30,10 +31,11 @@ from quorate.app.placement.table import (
     component_key,
     encode_declaration,
 )
-from quorate.app.state.binding import (
+from quorate.app.state.store import BulkStore, Row
+from quorate.app.stores.binding import (
     CLUSTER,
     RECORD,
-    Record,
+    StoreRecord,
     check_finished,
     find_registration,
     open_catalog,
@@ -41,14 +43,12 @@ from quorate.app.state.binding import (
     other_store,
     read_record,
 )
-from quorate.app.state.cluster import ClusterRows
-from quorate.app.state.head import decode_head
-from quorate.app.state.reserve import commit_with_reserve
-from quorate.app.state.store import BulkStore, Row
+from quorate.app.stores.cluster import ClusterRows
+from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import InvalidArgument, Rejected
 
 if TYPE_CHECKING:
-    from quorate.app.state.postgres.catalog import Catalog
+    from quorate.app.stores.postgres.catalog import Catalog
 
 __all__ = ["Removal", "open_removal", "open_rows"]
 
@@ -67,7 +67,7 @@ _COUNTED: Final = {
 @contextlib.asynccontextmanager
 async def open_removal(admin: Admin, url: str, component: str | None, job: str | None) -> AsyncIterator[Removal]:
     """Prepare the removal of a component or a job, or of the whole app if both are None. Nothing is written yet."""
-    record = (await read_record(admin.client))[0] or Record()
+    record = (await read_record(admin.client))[0] or StoreRecord()
     if component is not None or job is not None:
         check_finished(admin.name, record)
     is_database = record.identity not in ("", CLUSTER) and not record.identity.startswith("custom ")
@@ -75,20 +75,20 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
         removal = Removal(admin, record, catalog, component, job)
         await removal.check_undeclared()
         if is_database and catalog is None:
-            raise other_store(admin.name, record, Record().shown)
+            raise other_store(admin.name, record, StoreRecord().shown)
         yield removal
 
 
 @contextlib.asynccontextmanager
-async def open_rows(admin: Admin, record: Record, url: str) -> AsyncIterator[BulkStore]:
+async def open_rows(admin: Admin, record: StoreRecord, url: str) -> AsyncIterator[BulkStore]:
     """Open all rows of an app in the cluster, or in the database at ``url``."""
     with open_catalog(admin.name, CLUSTER if record.identity == CLUSTER else url) as catalog:
         if record.identity != CLUSTER and catalog is None:
-            raise other_store(admin.name, record, Record().shown)
+            raise other_store(admin.name, record, StoreRecord().shown)
         yield await _open_store(admin, record, catalog)
 
 
-async def _open_store(admin: Admin, record: Record, catalog: Catalog | None) -> BulkStore:
+async def _open_store(admin: Admin, record: StoreRecord, catalog: Catalog | None) -> BulkStore:
     if catalog is None:
         daemons = {name for name, value in admin.table.declarations.items() if value.kind.startswith("daemon")}
         return ClusterRows(admin.client, daemons)
@@ -103,7 +103,7 @@ class Removal:
     """One removal. ``target`` describes what is removed, and ``untouched`` names a store that it cannot open."""
 
     def __init__(
-        self, admin: Admin, record: Record, catalog: Catalog | None, component: str | None, job: str | None
+        self, admin: Admin, record: StoreRecord, catalog: Catalog | None, component: str | None, job: str | None
     ) -> None:
         self._admin = admin
         self._record = record

@@ -8,7 +8,7 @@ import msgspec
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
-from quorate.app.admin.values import from_json, parse_json
+from quorate.app.values.json import from_json, parse_json
 from quorate.app.workflows.control import RunControl, workflows_of
 from quorate.app.workflows.journal import Status, WorkflowStatus, to_datetime
 from quorate.errors import InvalidArgument

@@ -17,12 +17,12 @@ import msgspec
 
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.readers import Reader
-from quorate.app.admin.values import key_fields, timestamp, to_json
+from quorate.app.admin.requests import ParseKey, Settle
 from quorate.app.core._core import sequence_of, slot_of
-from quorate.app.hosting.requests import Listed, ParseKey, Settle
-from quorate.app.state.head import EMPTY, Head, decode_head
-from quorate.app.state.messages import PAIR_BYTES, Receipt, StoredMessage
-from quorate.app.state.store import Address, Row
+from quorate.app.core.records.head import EMPTY, Head, decode_head
+from quorate.app.core.records.messages import PAIR_BYTES, Receipt, StoredMessage
+from quorate.app.state.store import Address, Listed, Row
+from quorate.app.values.json import key_fields, timestamp, to_json
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 

@@ -10,16 +10,16 @@ from typing import Final
 import msgspec
 
 from quorate.app.admin.connection import Admin
+from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
-from quorate.app.admin.values import timestamp
-from quorate.app.hosting.problems import read_problems
-from quorate.app.hosting.requests import Examine, Measure
-from quorate.app.hosting.traffic import Tally, Traffic
-from quorate.app.hosting.verdict import Report, judge
-from quorate.app.hosting.vitals import RUNNING_MAX
+from quorate.app.health.monitor import RUNNING_MAX
+from quorate.app.health.status import Report, judge
 from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
-from quorate.app.state.binding import Record, read_record
+from quorate.app.stats.problems import read_problems
+from quorate.app.stats.traffic import Tally, Traffic
+from quorate.app.stores.binding import StoreRecord, read_record
+from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
 
 __all__ = ["read_health", "read_status", "read_traffic", "slots_of"]
@@ -69,7 +69,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     """
     shown = "unknown"
     with contextlib.suppress(Unsupported):
-        shown = ((await read_record(admin.client))[0] or Record()).shown
+        shown = ((await read_record(admin.client))[0] or StoreRecord()).shown
     answers = await _examine(admin, seconds)
     verdict = judge(admin.table, answers)
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}

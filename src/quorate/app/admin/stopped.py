@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.model.slots import Declaration
+from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import (
     COMPONENTS,
     FORMAT,
@@ -26,9 +26,9 @@ from quorate.app.placement.table import (
     component_key,
     encode_declaration,
 )
-from quorate.app.state.binding import RECORD, Record, read_record
-from quorate.app.state.cluster import ClusterRows
-from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.stores.binding import RECORD, StoreRecord, read_record
+from quorate.app.stores.cluster import ClusterRows
+from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Rejected
 
 __all__ = ["StoppedApp"]
@@ -40,7 +40,7 @@ class StoppedApp:
     def __init__(self, client: Client, name: str) -> None:
         self.name = name
         self.components: dict[str, Declaration] = {}
-        self.record = Record(identity="")
+        self.record = StoreRecord(identity="")
         self.format = FORMAT
         """The format written into the declarations. A copy raises it to the source's before :meth:`begin`."""
         self.releases_receipts = False
@@ -61,7 +61,7 @@ class StoppedApp:
         receipts = await app._client.get(RECEIPTS)
         app.releases_receipts = receipts is not None and receipts.value == RELEASED
         record, app._revision = await read_record(app._client)
-        app.record = record or (Record() if app.components else app.record)
+        app.record = record or (StoreRecord() if app.components else app.record)
         return app
 
     async def check_stopped(self) -> None:
@@ -122,7 +122,7 @@ class StoppedApp:
             await self._write(op.put(component_key(name), encode_declaration(declaration, self.format)))
         self.components = dict(components)
 
-    async def _write_record(self, record: Record) -> None:
+    async def _write_record(self, record: StoreRecord) -> None:
         if record != self.record:
             self._revision = await self._write(op.put(RECORD, msgspec.json.encode(record)))
             self.record = record

@@ -17,16 +17,23 @@ from msgspec.structs import replace
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
-from quorate.app.model.slots import Declaration
+from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import FORMAT
-from quorate.app.state.binding import CLUSTER, Record, check_finished, find_registration, other_cluster, other_store
 from quorate.app.state.store import BulkStore, Row
+from quorate.app.stores.binding import (
+    CLUSTER,
+    StoreRecord,
+    check_finished,
+    find_registration,
+    other_cluster,
+    other_store,
+)
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
 from quorate.limits import SLOTS_MAX
 from quorate.storage.whole_file import whole_file
 
 if TYPE_CHECKING:
-    from quorate.app.state.postgres.catalog import Catalog
+    from quorate.app.stores.postgres.catalog import Catalog
 
 __all__ = ["Place", "Progress", "Transfer"]
 
@@ -45,7 +52,7 @@ class Place:
     @property
     def shown(self) -> str:
         """The store, for messages."""
-        return Record().shown if self.catalog is None else self.catalog.shown
+        return StoreRecord().shown if self.catalog is None else self.catalog.shown
 
     async def identity(self) -> str | None:
         """Return the identity of the store, or None for a database that does not know the app."""

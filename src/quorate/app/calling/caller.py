@@ -19,19 +19,19 @@ import msgspec
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing
-from quorate.app.model.call_id import CallId, fingerprint
+from quorate.app.core.records.call_id import CallId, fingerprint
+from quorate.app.core.records.failures import MovedTo, decode_error
+from quorate.app.core.records.slots import Claim, place_of
+from quorate.app.core.records.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.app.model.context import MAYBE, Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
-from quorate.app.model.slots import Claim, place_of
 from quorate.app.model.topics import matches
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.transport.failures import MovedTo, decode_error
 from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
-from quorate.app.transport.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.errors import (
     AccessDenied,
     CallCycle,

@@ -10,15 +10,15 @@ from typing import Any, Final, TypeVar, final
 import msgspec
 from typing_extensions import Self, disjoint_base
 
-from quorate.app.model.call_id import CallId
-from quorate.app.model.clock import Duration
+from quorate.app.core.durations import Duration
+from quorate.app.core.records.call_id import CallId
+from quorate.app.core.records.head import Head, Result
+from quorate.app.core.records.messages import Receipt, StoredMessage
+from quorate.app.core.records.rows import Address, Commit, Entry, Kind
+from quorate.app.core.records.slots import Claim, Slot, SlotId
+from quorate.app.core.records.wire import Call, Extra, HandOver, Message, Publish, SendAnswer
 from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo, Finish
-from quorate.app.model.slots import Claim, Slot, SlotId
-from quorate.app.state.head import Head, Result
-from quorate.app.state.messages import Receipt, StoredMessage
-from quorate.app.state.store import Address, Commit, Entry, Kind
-from quorate.app.transport.wire import Call, Extra, HandOver, Message, Publish, SendAnswer
 from quorate.errors import LimitExceeded, QuorateError
 
 _T = TypeVar("_T")
@@ -428,14 +428,14 @@ class BaseInvocation(Context):
     def _clean_up(self, state: Any, has_failed: bool) -> _Awaitable[None] | None: ...
 
 @disjoint_base
-class BaseDelivery(BaseInvocation):
+class BaseIncomingMessage(BaseInvocation):
     _pair: bytes
     _sequence: int
     _is_skipped: bool
     _is_alone: bool
     _last: Receipt
     _turn_holders: int
-    _trials: Any
+    _poison: Any
     def _add_receipt(
         self, key: BaseKeyState, changes: BaseChanges, sequence: int, is_skipped: bool, epoch: int, suspect: int
     ) -> None: ...
@@ -455,7 +455,7 @@ class Starter:
 
 @disjoint_base
 class BaseActivation:
-    facilities: Any
+    environment: Any
     component: Any
     state: Any
     is_open: bool
@@ -475,7 +475,7 @@ class BaseActivation:
     _flood: Any
     _timer: asyncio.TimerHandle | None
     _extensions: Any
-    def __init__(self, facilities: Any, component: Any, state: BaseStateView) -> None: ...
+    def __init__(self, environment: Any, component: Any, state: BaseStateView) -> None: ...
     def receive(self, invocation: BaseInvocation) -> None: ...
     def wake(self) -> None: ...
     def take_turn(self, line: BaseLine) -> None: ...
@@ -495,14 +495,14 @@ class BaseOwnedSlot:
 class BaseHost:
     owned: dict[SlotId, Any]
     _methods: dict[str, Any]
-    trials: Any
+    poison: Any
     def __init__(
         self,
         methods: dict[str, Any],
         incoming_class: type[BaseInvocation],
-        delivery_class: type[BaseDelivery],
+        message_class: type[BaseIncomingMessage],
         starter: Starter,
-        trials: Any,
+        poison: Any,
     ) -> None: ...
     def use_session(self, session: Any) -> None: ...
     def is_alive(self) -> bool: ...
@@ -510,7 +510,7 @@ class BaseHost:
     def _serve(self, incoming: BaseInvocation) -> None: ...
 
 @disjoint_base
-class BaseDispatcher:
+class BaseEndpoint:
     open: bool
     _held: list[Message]
     _host: Any

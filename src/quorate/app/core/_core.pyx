@@ -57,13 +57,13 @@ from threading import get_ident
 
 import msgspec
 
-from quorate.app.model.clock import FOREVER_SECONDS, to_seconds
-from quorate.app.model.codec import ENCODING_ERRORS
-from quorate.app.model.headers import current_headers
-from quorate.app.model.variable import current
-from quorate.app.state.messages import PAIR_BYTES, pair_name
-from quorate.app.transport.failures import encode_error
-from quorate.app.transport.wire import decode_messages, encode_message
+from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.variables import current_headers
+from quorate.app.core.variables import current
+from quorate.app.core.records.messages import PAIR_BYTES, pair_name
+from quorate.app.core.records.failures import encode_error
+from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands

@@ -1,4 +1,4 @@
-# What the keys of a worker share: the time of its event loop, its threads, and its store. hosting/capacity.py explains
+# What the keys of a worker share: the time of its event loop, its threads, and its store. runtime/capacity.py explains
 # the rules, and serves those that have to wait.
 
 cdef enum:

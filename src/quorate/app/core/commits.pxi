@@ -17,7 +17,7 @@ class TooLarge(LimitExceeded):
 
 
 def encode_head(Head head not None):
-    """Return the bytes of a head; empty if nothing has to be stored. See ``state/head.py``."""
+    """Return the bytes of a head; empty if nothing has to be stored. See ``core/records/head.py``."""
     return bytes_of(head)
 
 
@@ -250,9 +250,9 @@ cdef class BaseKeyState:
         cdef Py_ssize_t growth = -1
         slot = self.slot
         self.submits += 1
-        if slot.is_tidy:
-            slot.is_tidy = False
-            slot.storage.note_untidy(slot.slot_id[0])
+        if slot.is_compact:
+            slot.is_compact = False
+            slot.storage.note_change(slot.slot_id[0])
         if slot.expire is not None or self.latest.written_by or (changes.messages and not self.latest.sent):
             self._add_fields(changes)
         if slot.indexer is not None and "value" in changes.fields:

@@ -20,15 +20,15 @@ cdef class BaseHost:
 
     cdef readonly dict owned
     cdef readonly dict _methods  # by path: the method, its line, and its outcomes
-    cdef readonly object trials
+    cdef readonly object poison
     cdef dict message_lines  # by path
     cdef object held  # asks the session
-    cdef object incoming_class, delivery_class
+    cdef object incoming_class, message_class
     cdef Starter starter
 
-    def __init__(self, dict methods, incoming_class, delivery_class, Starter starter not None, trials):
-        self.owned, self._methods, self.message_lines, self.starter, self.trials = {}, methods, {}, starter, trials
-        self.incoming_class, self.delivery_class = incoming_class, delivery_class
+    def __init__(self, dict methods, incoming_class, message_class, Starter starter not None, poison):
+        self.owned, self._methods, self.message_lines, self.starter, self.poison = {}, methods, {}, starter, poison
+        self.incoming_class, self.message_class = incoming_class, message_class
 
     def use_session(self, session):
         """Serve calls while this session is alive. None stops that."""
@@ -43,7 +43,7 @@ cdef class BaseHost:
         return self.admit(call, answer, None, read_clock(), False, False)
 
     cdef BaseInvocation admit(
-        self, Call call, object answer, BaseDispatcher remote, double arrived_at, bint eager, bint is_late
+        self, Call call, object answer, BaseEndpoint remote, double arrived_at, bint eager, bint is_late
     ):
         """Return the invocation of a call, or None if there is no such method."""
         cdef tuple served = self._methods.get(call.method)
@@ -55,14 +55,14 @@ cdef class BaseHost:
         if len(message) > PAIR_SIZE and call.id and call.idempotency_key is not None:
             if (line := self.message_lines.get(call.method)) is None:
                 line = self.message_lines[call.method] = self._message_line(method)
-            incoming = <BaseInvocation>new_instance(BaseDelivery, self.delivery_class)
-            (<BaseDelivery>incoming).accept_message(call, method, line, answer, arrived_at, self.trials)
+            incoming = <BaseInvocation>new_instance(BaseIncomingMessage, self.message_class)
+            (<BaseIncomingMessage>incoming).accept_message(call, method, line, answer, arrived_at, self.poison)
         elif message or method.is_stream or call.id == 0:
             incoming = self._new_invocation(call, method, served[1], answer, arrived_at)
         else:
             incoming = <BaseInvocation>new_instance(BaseInvocation, self.incoming_class)
             incoming.accept(call, method, served[1], answer, arrived_at)
-        incoming.is_late, incoming.outcomes, incoming.dispatcher = is_late, served[2], remote
+        incoming.is_late, incoming.outcomes, incoming.endpoint = is_late, served[2], remote
         incoming.outcomes.total += 1
         try:
             self.serve(incoming, eager)
@@ -86,7 +86,7 @@ cdef class BaseHost:
         (<BaseActivation?>activation).take(incoming, eager)
 
 
-cdef class BaseDispatcher:
+cdef class BaseEndpoint:
     """Serves one caller. Its answers go to a connection, or to a function."""
 
     cdef public bint open

@@ -1,4 +1,4 @@
-# The frames of a connection. transport/wire.py describes the format.
+# The frames of a connection. core/records/wire.py describes the format.
 
 cdef enum:
     PART_SIZE = 65536

@@ -1,4 +1,4 @@
-# Commits of many keys as one transaction of the cluster. state/cluster.py has the names of the rows.
+# Commits of many keys as one transaction of the cluster. stores/cluster.py has the names of the rows.
 
 cdef object COMPARE = commands.compare, DO_PUT = commands.do_put, DO_DELETE = commands.do_delete
 

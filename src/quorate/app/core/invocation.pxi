@@ -75,7 +75,7 @@ cdef class BaseInvocation(Context):
     cdef readonly BaseMethod method
     cdef public object send
     cdef public bint is_started  # whether the method has begun to run
-    cdef BaseDispatcher dispatcher  # set if ``send`` leads to its connection
+    cdef BaseEndpoint endpoint  # set if ``send`` leads to its connection
 
     cdef Stage stage
     cdef BaseActivation activation  # from its start to its end
@@ -308,8 +308,8 @@ cdef class BaseInvocation(Context):
         """Deliver the outcome."""
         if error is not None:
             self._answer_error(error)
-        elif self.dispatcher is not None and not self.open_calls:
-            self.dispatcher.reply(self.call.id, result if type(result) is RAW else self.method.encode_result(result))
+        elif self.endpoint is not None and not self.open_calls:
+            self.endpoint.reply(self.call.id, result if type(result) is RAW else self.method.encode_result(result))
         else:
             value = result if type(result) is RAW else RAW(self.method.encode_result(result))
             self.send(Reply(self.call.id, value, self.open_calls > 0))

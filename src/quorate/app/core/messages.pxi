@@ -1,4 +1,4 @@
-# A message at its receiver. hosting/delivery.py has the rules for duplicates, gaps and suspects.
+# A message at its receiver. delivery/inbox.py has the rules for duplicates, gaps and suspects.
 
 cdef object DECODE_RECEIPT = msgspec.msgpack.Decoder(Receipt).decode
 cdef Receipt NO_RECEIPT = Receipt(0)
@@ -11,7 +11,7 @@ cdef double ANSWER_MARGIN_SECONDS = 2.0
 MESSAGE_SECONDS, ANSWER_SECONDS = MESSAGE_LIMIT_SECONDS, ANSWER_MARGIN_SECONDS
 
 
-cdef class BaseDelivery(BaseInvocation):
+cdef class BaseIncomingMessage(BaseInvocation):
     """The invocation of a message. Its result says whether it was skipped."""
 
     cdef readonly bytes _pair
@@ -20,10 +20,10 @@ cdef class BaseDelivery(BaseInvocation):
     cdef public Receipt _last
     cdef public int _turn_holders  # no other suspect runs until this one is answered, and its code has ended
     cdef public bint _is_alone
-    cdef readonly object _trials
+    cdef readonly object _poison
     cdef int64_t releases  # of the key, when the receipt was read
 
-    cdef accept_message(self, Call call, BaseMethod method, BaseLine line, object send, double arrived_at, trials):
+    cdef accept_message(self, Call call, BaseMethod method, BaseLine line, object send, double arrived_at, poison):
         self.accept(call, method, line, send, arrived_at)
         self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
         self.limit = method.timeout or MESSAGE_LIMIT_SECONDS
@@ -32,7 +32,7 @@ cdef class BaseDelivery(BaseInvocation):
         cdef bytes name = self.extra.message
         self._pair, self._sequence = name[:PAIR_SIZE], sequence_of(name)
         self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
-        self._last, self._trials = NO_RECEIPT, trials
+        self._last, self._poison = NO_RECEIPT, poison
 
     cpdef object _find_earlier(self, BaseStateView state):
         self.releases = state.key.releases

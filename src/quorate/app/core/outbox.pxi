@@ -1,4 +1,4 @@
-# A message at its sender. hosting/outbox.py has the rules for its delivery, and state/messages.py its stored form.
+# A message at its sender. delivery/outbox.py has the rules for its delivery, and core/records/messages.py its stored form.
 
 cdef enum:
     ID_BYTES = 12

@@ -7,7 +7,7 @@ cdef enum:
 cdef class BasePeer:
     """The calls in flight on one worker."""
 
-    cdef public object channel  # a connection, or the dispatcher in this process
+    cdef public object channel  # a connection, or the endpoint in this process
     cdef public dict _calls  # by id: the future of the answer, and the deadline
     cdef public double _earliest  # no call in flight has an earlier deadline
     cdef readonly Deadlines _deadlines

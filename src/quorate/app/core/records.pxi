@@ -20,57 +20,57 @@ cdef extern from *:
     PyObject **slots_of(object record)
     object PyType_GenericAlloc(PyTypeObject *cls, Py_ssize_t items)
 
-    ctypedef class quorate.app.state.store.Address [object AddressRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.rows.Address [object AddressRecord, check_size ignore]:
         cdef object component "slots[ADDRESS[0]]", slot "slots[ADDRESS[1]]", key "slots[ADDRESS[2]]"
 
-    ctypedef class quorate.app.transport.wire.Call [object CallRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.wire.Call [object CallRecord, check_size ignore]:
         cdef object id "slots[CALL[0]]", method "slots[CALL[1]]", key "slots[CALL[2]]", slot "slots[CALL[3]]"
         cdef object epoch "slots[CALL[4]]", seconds "slots[CALL[5]]", arguments "slots[CALL[6]]", chain "slots[CALL[7]]"
         cdef object idempotency_key "slots[CALL[8]]", extra "slots[CALL[9]]", sent_at "slots[CALL[10]]"
         cdef object lowest_of_key "slots[CALL[11]]", signature "slots[CALL[12]]"
 
-    ctypedef class quorate.app.model.call_id.CallId [object CallIdRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.call_id.CallId [object CallIdRecord, check_size ignore]:
         cdef object caller "slots[CALL_ID[0]]", number "slots[CALL_ID[1]]", lowest "slots[CALL_ID[2]]"
         cdef object expires "slots[CALL_ID[3]]", digest "slots[CALL_ID[4]]", counts "slots[CALL_ID[5]]"
         cdef object still_open "slots[CALL_ID[6]]", lowest_of_key "slots[CALL_ID[7]]"
         cdef object is_for_message "slots[CALL_ID[8]]", request_digest "slots[CALL_ID[9]]"
 
-    ctypedef class quorate.app.model.slots.Claim [object ClaimRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.slots.Claim [object ClaimRecord, check_size ignore]:
         cdef object worker "slots[CLAIM[0]]", session "slots[CLAIM[1]]", epoch "slots[CLAIM[2]]"
 
-    ctypedef class quorate.app.state.store.Commit [object CommitRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.rows.Commit [object CommitRecord, check_size ignore]:
         cdef object address "slots[COMMIT[0]]", epoch "slots[COMMIT[1]]", version "slots[COMMIT[2]]"
         cdef object head "slots[COMMIT[3]]", entries "slots[COMMIT[4]]", is_deletion "slots[COMMIT[5]]"
 
-    ctypedef class quorate.app.state.store.Entry [object EntryRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.rows.Entry [object EntryRecord, check_size ignore]:
         cdef object kind "slots[ENTRY[0]]", name "slots[ENTRY[1]]", value "slots[ENTRY[2]]", due "slots[ENTRY[3]]"
 
-    ctypedef class quorate.app.transport.wire.Extra [object ExtraRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.wire.Extra [object ExtraRecord, check_size ignore]:
         cdef object headers "slots[EXTRA[0]]", retention "slots[EXTRA[1]]", digest "slots[EXTRA[2]]"
         cdef object message "slots[EXTRA[3]]", skip "slots[EXTRA[4]]", after "slots[EXTRA[5]]"
         cdef object inherited "slots[EXTRA[6]]", still_open "slots[EXTRA[7]]", is_for_message "slots[EXTRA[8]]"
         cdef object request_digest "slots[EXTRA[9]]", sender "slots[EXTRA[10]]"
 
-    ctypedef class quorate.app.state.head.Head [object HeadRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.head.Head [object HeadRecord, check_size ignore]:
         cdef object schema "slots[HEAD[0]]", value "slots[HEAD[1]]", results "slots[HEAD[2]]"
         cdef object has_sweep "slots[HEAD[3]]", has_bundle "slots[HEAD[4]]", spilled_until "slots[HEAD[5]]"
         cdef object generations "slots[HEAD[6]]", sent "slots[HEAD[7]]", unsent "slots[HEAD[8]]"
         cdef object incarnation "slots[HEAD[9]]", is_erasing "slots[HEAD[10]]", series "slots[HEAD[11]]"
         cdef object written_by "slots[HEAD[12]]", indexed "slots[HEAD[13]]"
 
-    ctypedef class quorate.app.state.messages.Receipt [object ReceiptRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.messages.Receipt [object ReceiptRecord, check_size ignore]:
         cdef object sequence "slots[RECEIPT[0]]", is_skipped "slots[RECEIPT[1]]", epoch "slots[RECEIPT[2]]"
         cdef object suspect "slots[RECEIPT[3]]", sender "slots[RECEIPT[4]]"
 
-    ctypedef class quorate.app.transport.wire.Reply [object ReplyRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.wire.Reply [object ReplyRecord, check_size ignore]:
         cdef object id "slots[REPLY[0]]", value "slots[REPLY[1]]", is_open "slots[REPLY[2]]"
 
-    ctypedef class quorate.app.state.head.Result [object ResultRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.head.Result [object ResultRecord, check_size ignore]:
         cdef object caller "slots[RESULT[0]]", number "slots[RESULT[1]]", expires "slots[RESULT[2]]"
         cdef object value "slots[RESULT[3]]", lowest "slots[RESULT[4]]", digest "slots[RESULT[5]]"
         cdef object request_digest "slots[RESULT[6]]", incarnation "slots[RESULT[7]]"
 
-    ctypedef class quorate.app.state.messages.StoredMessage [object StoredMessageRecord, check_size ignore]:
+    ctypedef class quorate.app.core.records.messages.StoredMessage [object StoredMessageRecord, check_size ignore]:
         cdef object id "slots[MESSAGE[0]]", component "slots[MESSAGE[1]]", key "slots[MESSAGE[2]]"
         cdef object place "slots[MESSAGE[3]]", method "slots[MESSAGE[4]]", arguments "slots[MESSAGE[5]]"
         cdef object sent_at "slots[MESSAGE[6]]", headers "slots[MESSAGE[7]]", failures "slots[MESSAGE[8]]"

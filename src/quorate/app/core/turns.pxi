@@ -1,7 +1,7 @@
 # When the invocations of one instance run.
 #
 # Invocations start in the order of their arrival. A call runs alone, reads run beside reads, and streams beside
-# anything. hosting/key_queue.py decides which of those that wait are refused.
+# anything. runtime/mailbox.py decides which of those that wait are refused.
 
 cdef enum:
     QUEUE_SIZE_MAX = 1000
@@ -21,7 +21,7 @@ MESSAGE_WAIT_SECONDS = 1.0  # after this wait, a message that is owed its share 
 cdef class BaseActivation:
     """The invocations of one instance of a component."""
 
-    cdef readonly object facilities, component
+    cdef readonly object environment, component
     cdef readonly BaseStateView state
     cdef public bint is_open  # whether waiting invocations may start
     cdef public double used_at
@@ -47,10 +47,10 @@ cdef class BaseActivation:
     cdef list middleware
     cdef dict used
 
-    def __init__(self, facilities, component, BaseStateView state not None):
-        self.facilities, self.component, self.state = facilities, component, state
-        self.runtime, self.deadlines, self.used = facilities.runtime, facilities.deadlines, facilities.used
-        self.starter, self._extensions = facilities.tasks.starter, state.definition.extensions
+    def __init__(self, environment, component, BaseStateView state not None):
+        self.environment, self.component, self.state = environment, component, state
+        self.runtime, self.deadlines, self.used = environment.runtime, environment.deadlines, environment.used
+        self.starter, self._extensions = environment.tasks.starter, state.definition.extensions
         self.loop, self.middleware = self.starter.loop, self._extensions.middleware
         self._chain = (state.key.shown,)
         self.used_at, self._review_at = read_clock(), INFINITY

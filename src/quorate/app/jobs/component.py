@@ -12,15 +12,15 @@ import time
 from datetime import datetime, timedelta, timezone
 from typing import Final
 
-from quorate.app.hosting.activation import Activation
-from quorate.app.hosting.invocation import Refused
+from quorate.app.core.records.slots import Declaration
 from quorate.app.jobs.record import Record, trigger
 from quorate.app.jobs.runner import Runner
-from quorate.app.jobs.scheduler import Scheduler
+from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.methods import call, read
-from quorate.app.model.slots import Declaration
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Refused
 from quorate.errors import QuorateError, Unsupported
 
 __all__ = ["define_jobs"]
@@ -33,7 +33,7 @@ RECORD_SECONDS: Final = 0.5
 class Jobs(Component[str]):
     """The interface through which other processes call one job."""
 
-    scheduler: Scheduler
+    scheduler: JobScheduler
     _activation: Activation = None  # type: ignore[assignment]
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
@@ -77,7 +77,7 @@ class Jobs(Component[str]):
         await self._store(runner, record)
 
     def _now(self) -> float:
-        return self._activation.facilities.runtime.clock.now()
+        return self._activation.environment.runtime.clock.now()
 
     async def _load(self) -> tuple[Runner, Record]:
         try:

@@ -8,12 +8,12 @@ import time
 from typing import Any, Final, NoReturn, final
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.records.slots import Offer
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.record import Record
 from quorate.app.jobs.schedule import Schedule, schedule_of
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.slots import Offer
 from quorate.app.placement.table import FORMAT, Table
 from quorate.errors import CallFailed, Unsupported
 

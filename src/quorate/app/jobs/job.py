@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from quorate.app.jobs.record import Policy
+from quorate.app.jobs.record import JobPolicy
 from quorate.app.jobs.schedule import Schedule
 from quorate.app.model.functions import call_function
 from quorate.app.model.resources import Resources, parameter_class
@@ -40,7 +40,7 @@ class Job:
     name: str
     function: Callable[..., Any]
     schedule: Schedule
-    policy: Policy
+    policy: JobPolicy
     takes_run: bool
     resources: Mapping[str, object] = field(default_factory=dict)
 
@@ -59,7 +59,7 @@ class Job:
         await call_function(self.function, *([run] if self.takes_run else []), **self.resources)
 
 
-def create_job(name: str, function: Callable[..., Any], schedule: Schedule, policy: Policy) -> Job:
+def create_job(name: str, function: Callable[..., Any], schedule: Schedule, policy: JobPolicy) -> Job:
     """Return a job. Its first parameter takes the run, unless it has a default or the type of a resource."""
     first = next(iter(inspect.signature(function).parameters.values()), None)
     takes_run = (

@@ -14,12 +14,12 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from quorate.app.core.durations import Duration
 from quorate.app.jobs.schedule import Schedule
-from quorate.app.model.clock import Duration
 from quorate.errors import ConfigError
 from quorate.ring import hash64
 
-__all__ = ["Active", "Ended", "Missed", "Overlap", "Policy", "Record", "advance", "settle", "trigger"]
+__all__ = ["Active", "Ended", "JobPolicy", "Missed", "Overlap", "Record", "advance", "settle", "trigger"]
 
 Missed: TypeAlias = Literal["once", "all", "skip"]
 Overlap: TypeAlias = Literal["skip", "queue", "allow"]
@@ -38,7 +38,7 @@ STOPPED: Final = "its worker stopped"
 """The error of an interrupted run."""
 
 
-class Policy(msgspec.Struct, frozen=True):
+class JobPolicy(msgspec.Struct, frozen=True):
     """What to do with runs that cannot start in time, or that fail."""
 
     missed: Missed = "once"
@@ -79,7 +79,7 @@ class Ended(msgspec.Struct, frozen=True):
     seconds: float = 0.0
 
 
-class Failure(NamedTuple):
+class JobFailure(NamedTuple):
     """The last failed attempt of a run. ``retry_at`` is None if its next attempt is running, or if there is none."""
 
     run: str
@@ -119,17 +119,17 @@ class Record(msgspec.Struct):
         """Return whether a clock that was far ahead of this one has written the record."""
         return self.after > now + SKEW_SECONDS
 
-    def last_failure(self) -> Failure | None:
+    def last_failure(self) -> JobFailure | None:
         """Return the latest failure, or None if a run has succeeded since."""
         for run in reversed(self.active):
             if run.error:
                 retry_at = None if run.begun else run.starts
-                return Failure(run.id, run.error, run.attempt - 1, run.failed_at, retry_at)
+                return JobFailure(run.id, run.error, run.attempt - 1, run.failed_at, retry_at)
         for ended in reversed(self.history):
             if ended.outcome == "done":
                 return None
             if ended.outcome != "skipped":
-                return Failure(ended.id, ended.error, ended.attempts, ended.ended)
+                return JobFailure(ended.id, ended.error, ended.attempts, ended.ended)
         return None
 
 
@@ -143,7 +143,7 @@ def run_id(job: str, due: float) -> str:
     return f"{job}@{moment.isoformat(timespec='milliseconds' if moment.microsecond else 'seconds')}Z"
 
 
-def settle(record: Record, policy: Policy, now: float, ended: Mapping[str, str], alive: Set[str]) -> None:
+def settle(record: Record, policy: JobPolicy, now: float, ended: Mapping[str, str], alive: Set[str]) -> None:
     """Move the runs that have ended to the history, or plan their next attempt.
 
     ``ended`` contains the runs that have returned since the last call, with the text of the exception that they raised,
@@ -168,7 +168,7 @@ def advance(
     record: Record,
     job: str,
     schedule: Schedule,
-    policy: Policy,
+    policy: JobPolicy,
     now: float,
     ended: Mapping[str, str],
     alive: Set[str],
@@ -200,12 +200,12 @@ def advance(
     return begin, min(times, default=math.inf)
 
 
-def trigger(record: Record, id: str, policy: Policy, now: float) -> None:
+def trigger(record: Record, id: str, policy: JobPolicy, now: float) -> None:
     """Add a run that was requested by hand."""
     _plan(record, Active(id, now, now), policy, now)
 
 
-def _follow_clock(record: Record, policy: Policy, now: float) -> None:
+def _follow_clock(record: Record, policy: JobPolicy, now: float) -> None:
     """Undo the plans of a clock that was ahead of this one."""
     if record.is_ahead(now):
         record.rewound_from, record.after = record.after, now
@@ -233,14 +233,14 @@ def _follow_schedule(record: Record, schedule: Schedule, now: float) -> None:
     record.schedule = repr(schedule)
 
 
-def _room(record: Record, policy: Policy) -> int:
+def _room(record: Record, policy: JobPolicy) -> int:
     """Return how many due times a step may take from the schedule."""
     if policy.missed != "all":
         return 1
     return max(WAITING_MAX - len(record.active) if policy.overlap == "allow" else BACKLOG_MAX - len(record.waiting), 0)
 
 
-def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: Policy, now: float, since: float) -> None:
+def _plan_due_times(record: Record, job: str, schedule: Schedule, policy: JobPolicy, now: float, since: float) -> None:
     past = itertools.takewhile(lambda due: due <= now, schedule.after(record.after))
     dues = list(itertools.islice(past, _room(record, policy)))
     if dues and policy.missed != "all":
@@ -266,7 +266,7 @@ def _duration(record: Record, now: float) -> float:
     return max([last, *(now - run.starts for run in record.active if run.begun)])
 
 
-def _plan(record: Record, run: Active, policy: Policy, now: float) -> None:
+def _plan(record: Record, run: Active, policy: JobPolicy, now: float) -> None:
     is_busy = bool(record.active or (record.waiting and not record.paused))
     if policy.overlap == "allow" or not is_busy:
         record.active.append(run)
@@ -283,11 +283,11 @@ def _fraction(id: str) -> float:
     return hash64(id) / 2.0**64
 
 
-def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration) -> Policy:
+def create_policy(missed: Missed, overlap: Overlap, retry: int, jitter: Duration) -> JobPolicy:
     """Return the policy. Raises ConfigError if an option has an invalid value."""
     seconds = jitter.total_seconds() if isinstance(jitter, timedelta) else jitter
     try:
-        policy = msgspec.convert({"missed": missed, "overlap": overlap, "retry": retry, "jitter": seconds}, Policy)
+        policy = msgspec.convert({"missed": missed, "overlap": overlap, "retry": retry, "jitter": seconds}, JobPolicy)
     except msgspec.ValidationError as error:
         raise ConfigError(f"invalid option of a job: {error}") from None
     if policy.retry < 0 or not 0 <= policy.jitter < math.inf:

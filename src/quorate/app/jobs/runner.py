@@ -15,13 +15,13 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.hosting.facilities import Facilities
-from quorate.app.hosting.owned import OwnedSlot
-from quorate.app.hosting.standalone import run_standalone
 from quorate.app.jobs.job import Job, Run
 from quorate.app.jobs.record import Active, Record, advance, settle
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.state import State
+from quorate.app.runtime.environment import Environment
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.runtime.standalone import run_standalone
 
 __all__ = ["Runner"]
 
@@ -35,7 +35,7 @@ _log = logging.getLogger("quorate.app")
 class Runner:
     """One job in one worker. ``on_wake`` is called when it needs a step earlier than it had scheduled."""
 
-    def __init__(self, job: Job, facilities: Facilities, on_wake: Callable[[], None]) -> None:
+    def __init__(self, job: Job, environment: Environment, on_wake: Callable[[], None]) -> None:
         self.job: Final = job
         self.owned: OwnedSlot | None = None
         self.tasks: Final[dict[str, asyncio.Task[None]]] = {}
@@ -45,8 +45,8 @@ class Runner:
         self.due = -math.inf
         """The time of the next step."""
         self.is_interrupted = False
-        self._facilities = facilities
-        self._clock = facilities.runtime.clock
+        self._facilities = environment
+        self._clock = environment.runtime.clock
         self._on_wake = on_wake
         self._owned_since = self._stepped_at = -math.inf
         self._ended: dict[tuple[str, int], str] = {}

@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
-from quorate.app.model.clock import Duration
-from quorate.app.model.slots import Timing
+from quorate.app.core.durations import Duration
+from quorate.app.core.records.slots import Timing
 from quorate.errors import ConfigError
 
 __all__ = ["Cron", "Every", "Schedule", "schedule_of"]

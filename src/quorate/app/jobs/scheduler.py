@@ -10,19 +10,19 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.hosting.host import Host
-from quorate.app.hosting.invocation import Refused, Work
-from quorate.app.hosting.owned import OwnedSlot
+from quorate.app.core.records.slots import Offer, SlotId
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.runner import Runner
 from quorate.app.model.clock import Alarm
 from quorate.app.model.definition import Definition
-from quorate.app.model.slots import Offer, SlotId
 from quorate.app.model.state import State
 from quorate.app.placement.table import Table
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.invocation import InternalCall, Refused
+from quorate.app.runtime.slot import OwnedSlot
 from quorate.errors import QuorateError
 
-__all__ = ["Scheduler"]
+__all__ = ["JobScheduler"]
 
 POLL_SECONDS: Final = 0.5
 """How often the scheduler checks whether the clock was set or its worker is leaving, and retries a failed step."""
@@ -32,7 +32,7 @@ GRACE_SECONDS: Final = 5.0
 
 
 @final
-class Scheduler:
+class JobScheduler:
     """The jobs of one worker."""
 
     def __init__(self, host: Host, table: Table, definition: Definition, jobs: Mapping[str, Job]) -> None:
@@ -40,7 +40,7 @@ class Scheduler:
         self._table = table
         self._definition = definition
         self._changed = asyncio.Event()
-        self.runners: Final = {name: Runner(job, host.facilities, self._changed.set) for name, job in jobs.items()}
+        self.runners: Final = {name: Runner(job, host.environment, self._changed.set) for name, job in jobs.items()}
         self._slots: dict[SlotId, list[Runner]] = {}
         for name, runner in self.runners.items():
             self._slots.setdefault((definition.name, definition.slot_of(name.encode())), []).append(runner)
@@ -48,7 +48,7 @@ class Scheduler:
         self._leaving: dict[Runner, float] = {}
         """The jobs that start no more runs here, with the monotonic time at which their runs are interrupted."""
         host.listen(self._slot_changed)
-        self._task = host.facilities.tasks.start(self._run())
+        self._task = host.environment.tasks.start(self._run())
 
     def offer(self) -> Offer:
         """Return what this worker announces about its jobs."""
@@ -76,7 +76,7 @@ class Scheduler:
             runner.own(self._host.owned.get(slot_id))
 
     async def _run(self) -> None:
-        loop, clock = asyncio.get_running_loop(), self._host.facilities.runtime.clock
+        loop, clock = asyncio.get_running_loop(), self._host.environment.runtime.clock
         while True:
             self._changed.clear()
             slots = [self._host.owned[slot_id] for slot_id in self._slots if slot_id in self._host.owned]
@@ -116,23 +116,23 @@ class Scheduler:
         for runner in runners:
             if runner.is_due and runner not in self._stepping:
                 self._stepping.add(runner)
-                self._host.facilities.tasks.start(self._step(runner, owned))
+                self._host.environment.tasks.start(self._step(runner, owned))
         owned.running_jobs = sum(len(runner.tasks) + runner.starting for runner in runners)
         return min((runner.due for runner in runners if runner not in self._stepping), default=math.inf)
 
     async def _step(self, runner: Runner, owned: OwnedSlot) -> None:
-        async def step(work: Work, component: object, state: State) -> None:
+        async def step(work: InternalCall, component: object, state: State) -> None:
             try:
                 await runner.step(owned, state, may_start=runner not in self._leaving)
             except QuorateError as error:
                 raise Refused(error) from None
 
-        work, key = Work("hook", "step", STEP_SECONDS, step), runner.job.name.encode()
+        work, key = InternalCall("hook", "step", STEP_SECONDS, step), runner.job.name.encode()
         try:
             self._host.invoke(owned, key, work)
         except QuorateError as error:
             work.fail(error)
-        failure, problems = await work.outcome, self._host.facilities.problems
+        failure, problems = await work.outcome, self._host.environment.problems
         if failure is None:
             problems.remove(owned, key, "schedule")
         else:

@@ -4,35 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from datetime import timedelta
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
-from quorate.errors import InvalidArgument
-
-__all__ = ["Alarm", "Clock", "Duration", "outside_clock", "to_seconds", "use_outside"]
-
-Duration: TypeAlias = float | timedelta
-"""A number of seconds, or a ``timedelta``."""
-FOREVER_SECONDS: Final = 1e9
-"""More than thirty years. Unlike infinity, it can be stored and subtracted."""
-
-
-def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) -> float:
-    """Return the seconds of the argument ``name``. Raises InvalidArgument if it is not a duration.
-
-    >>> to_seconds(timedelta(minutes=2), "after")
-    120.0
-    """
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
-        if may_be_infinite and seconds == math.inf:
-            return FOREVER_SECONDS
-        raise InvalidArgument(f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0")
-    return float(seconds)
+__all__ = ["Alarm", "Clock", "outside_clock", "use_outside"]
 
 
 class Alarm(Protocol):

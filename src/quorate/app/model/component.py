@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from quorate.app.model.clock import Alarm, Duration
+from quorate.app.core.durations import Duration
+from quorate.app.model.clock import Alarm
 from quorate.app.model.state import State
 from quorate.errors import ConfigError
 

@@ -11,14 +11,14 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 import msgspec
 
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
-from quorate.app.model.clock import Duration, to_seconds
-from quorate.app.model.codec import custom_classes
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.slots import Declaration, Offer, Slot
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
 from quorate.app.model.methods import Method, get_mark
-from quorate.app.model.slots import Declaration, Offer, Slot
+from quorate.app.values.codec import custom_classes
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
@@ -94,6 +94,7 @@ class Definition(BaseDefinition):
                 "state='store' have keys to find"
             )
         self.is_always_active: Final = declaration.kind != "sharded"
+        self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None
         self._warnings: set[str] = set()

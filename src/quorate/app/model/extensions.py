@@ -9,10 +9,10 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
-from quorate.app.model.checks import Checks
-from quorate.app.model.codec import Codec
-from quorate.app.model.exceptions import Exceptions
-from quorate.app.model.headers import current_headers
+from quorate.app.core.variables import current_headers
+from quorate.app.values.checks import Checks
+from quorate.app.values.codec import Codec
+from quorate.app.values.exceptions import Exceptions
 from quorate.errors import CallFailed, Indeterminate
 
 __all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoing", "Proceed", "outcome_of"]

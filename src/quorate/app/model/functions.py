@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from datetime import datetime, timezone
 from typing import Any, TypeVar
 
+from quorate.app.core.variables import current
 from quorate.app.model.clock import outside_clock
-from quorate.app.model.variable import current
 from quorate.errors import ConfigError
 
 __all__ = ["call_function", "now", "resolve", "wait"]

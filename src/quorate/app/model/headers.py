@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Final
 
+from quorate.app.core.variables import current_headers
 from quorate.errors import InvalidArgument, LimitExceeded
 
-__all__ = ["current_headers", "headers"]
+__all__ = ["headers"]
 
 HEADERS_MAX: Final = 64
 HEADER_BYTES_MAX: Final = 8192
@@ -18,8 +18,6 @@ HEADER_BYTES_MAX: Final = 8192
 TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage")
 TRACE_BYTES_MAX: Final = 16384
 """Trace headers have a separate limit, because the W3C allows 8,192 bytes of baggage alone."""
-
-current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)
 
 
 @contextlib.contextmanager

@@ -9,12 +9,12 @@ from typing import Any, Final, Generic, Protocol, TypeVar, final
 
 import msgspec
 
-from quorate.app.model.annotations import name_of
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
 from quorate.app.model.listing import Listing
 from quorate.app.model.search import PAGE_ROWS, Count, Find, Hit, KeyPage, ListKeys, Page, Query
-from quorate.app.model.terms import Scalar, Term, encode_part
+from quorate.app.values.annotations import name_of
+from quorate.app.values.terms import Scalar, Term, encode_part
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["BoundIndex", "Index", "Matches", "indexes_of", "list_keys"]

@@ -31,14 +31,14 @@ from typing import (
 import msgspec
 
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
-from quorate.app.model.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
-from quorate.app.model.checks import Checks
-from quorate.app.model.clock import Duration, to_seconds
-from quorate.app.model.codec import Codec
-from quorate.app.model.fidelity import is_equal
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
-from quorate.app.model.signatures import dropped_arguments, signature_of
+from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
+from quorate.app.values.checks import Checks
+from quorate.app.values.codec import Codec
+from quorate.app.values.fidelity import is_equal
+from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import final
 
-from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.errors import InvalidArgument
 
 __all__ = ["Retry", "backoff"]

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from quorate.app.model.terms import END, FAMILIES, TERM_BYTES_MAX
+from quorate.app.values.terms import END, FAMILIES, TERM_BYTES_MAX
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 

@@ -16,7 +16,7 @@ from typing import Final, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import slot_of
-from quorate.app.model.slots import Slot
+from quorate.app.core.records.slots import Slot
 from quorate.app.placement.table import (
     FORMAT,
     NEW_APP,
@@ -28,8 +28,8 @@ from quorate.app.placement.table import (
     encode_declaration,
 )
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.state.reserve import commit_with_reserve
 from quorate.app.state.store import Address
+from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Unsupported
 
 __all__ = ["FormatGuard"]

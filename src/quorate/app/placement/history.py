@@ -10,7 +10,7 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.model.slots import SlotId
+from quorate.app.core.records.slots import SlotId
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 

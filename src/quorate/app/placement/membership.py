@@ -19,7 +19,8 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.model.slots import Claim, Declaration, SlotId, claim_key
+from quorate.app.core.records.slots import Claim, Declaration, SlotId, claim_key
+from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     FORMAT,
@@ -34,9 +35,8 @@ from quorate.app.placement.table import (
     encode_declaration,
 )
 from quorate.app.placement.watcher import TableWatcher
-from quorate.app.state.reserve import commit_with_reserve
+from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
-from quorate.app.transport.wire import HandOver, Reply, SendAnswer
 from quorate.backends.service import KeyReserved
 from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
@@ -65,18 +65,18 @@ AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 _log = logging.getLogger("quorate.app")
 
 
-class OwnedSlot(Protocol):
+class HostedSlot(Protocol):
     """A slot that this worker owns."""
 
     slot_id: SlotId
     epoch: int
 
 
-class Host(Protocol):
-    """The part of a worker that serves its slots; see hosting/host.py."""
+class SlotHost(Protocol):
+    """The part of a worker that serves its slots; see runtime/host.py."""
 
     @property
-    def owned(self) -> Mapping[SlotId, OwnedSlot]: ...
+    def owned(self) -> Mapping[SlotId, HostedSlot]: ...
     @property
     def orphans(self) -> dict[SlotId, bool]: ...
     def use_session(self, session: ClientSession | None) -> None: ...
@@ -95,7 +95,7 @@ class Membership:
         self,
         client: Client,
         watcher: TableWatcher,
-        host: Host,
+        host: SlotHost,
         worker: Worker,
         declarations: Mapping[str, Declaration],
         *,
@@ -376,7 +376,7 @@ class Membership:
         )  # fmt: skip
         return False
 
-    async def _release(self, session: Session, placer: Placer, slots: list[OwnedSlot]) -> None:
+    async def _release(self, session: Session, placer: Placer, slots: list[HostedSlot]) -> None:
         """Hand slots over: let their calls finish, deactivate their components, and let the next owners take them.
 
         No slot waits for a slow one, but slots that are ready at nearly the same time share a transaction.
@@ -389,14 +389,14 @@ class Membership:
             if closing:
                 await asyncio.wait(closing, timeout=TOGETHER_SECONDS)
             closed += [closing.pop(task) for task in list(closing) if task.done()]
-            by_worker: dict[str, list[OwnedSlot]] = {}
+            by_worker: dict[str, list[HostedSlot]] = {}
             for owned in closed:
                 by_worker.setdefault(placer.next_owner(owned.slot_id), []).append(owned)
             for worker, group in by_worker.items():
                 self._start(self._hand_over(session, placer, worker, group))
             closed = []
 
-    async def _hand_over(self, session: Session, placer: Placer, worker: str, slots: list[OwnedSlot]) -> None:
+    async def _hand_over(self, session: Session, placer: Placer, worker: str, slots: list[HostedSlot]) -> None:
         """Let a worker replace the claims of closed slots. Delete those that it does not replace.
 
         The worker may take a slot although its answer is lost. This worker has closed the slot for good, and deletes a
@@ -424,7 +424,7 @@ class Membership:
                 placer.releasing.discard(owned.slot_id)
         self._changed.set()
 
-    async def _delete_claims(self, session: Session, slots: list[OwnedSlot]) -> None:
+    async def _delete_claims(self, session: Session, slots: list[HostedSlot]) -> None:
         epochs = {claim_key(*owned.slot_id): owned.epoch for owned in slots}
         while epochs and session.alive:
             try:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.app.model.slots import Declaration, SlotId
+from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
 from quorate.ring import Member, Rendezvous, SlotMap

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.model.slots import CLAIMS, Claim, Declaration, Offer, Slot
+from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
 
@@ -70,7 +70,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     encrypted: bool = False
     """Whether the worker accepts only encrypted connections."""
     takes_over: bool = False
-    """Whether the worker understands :class:`~quorate.app.transport.wire.HandOver`."""
+    """Whether the worker understands :class:`~quorate.app.core.records.wire.HandOver`."""
     full: int = 0
     """Revision of the table with which the worker last failed to claim a slot because its session may own no more keys.
     It is updated while another worker is leaving."""

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core._core import BaseChanges
-from quorate.app.state.head import Head
+from quorate.app.core.records.head import Head
 from quorate.app.state.store import Entry, Kind
 
 __all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Changes", "Entries"]

@@ -19,14 +19,14 @@ from typing import Final, TypeVar, final
 import msgspec
 
 from quorate.app.core._core import BaseKeyState, Batch, TooLarge, Window, encode_head
+from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
+from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
-from quorate.app.model.slots import SlotId
 from quorate.app.state.changes import BUNDLE, Changes
-from quorate.app.state.expiry import note_write
 from quorate.app.state.formats import Formats
-from quorate.app.state.head import EMPTY, Head, Result, decode_head
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
+from quorate.app.state.write_time import note_write
 from quorate.errors import (
     AccessDenied,
     Indeterminate,
@@ -65,10 +65,10 @@ class Storage:
     """The errors that :meth:`read` has raised because the store was unavailable. User code may pass them on."""
     window: Window = field(default_factory=Window)
     resting: dict[str, Callable[[], None]] = field(default_factory=dict)
-    """The callback that wakes the janitor, for each component whose slots are all tidy."""
+    """The callback that wakes the expiry scan, for each component whose slots are all compact."""
 
-    def note_untidy(self, component: str) -> None:
-        """Wake the janitor, because a slot is new here or has changed since the last round."""
+    def note_change(self, component: str) -> None:
+        """Wake the expiry scan, because a slot is new here or has changed since the last round."""
         if (wake := self.resting.pop(component, None)) is not None:
             wake()
 
@@ -98,7 +98,7 @@ class SlotState:
     """
 
     __slots__ = (
-        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_tidy", "keys", "slot_id", "storage", "written",
+        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_compact", "keys", "slot_id", "storage", "written",
     )  # fmt: skip
 
     def __init__(
@@ -110,13 +110,13 @@ class SlotState:
         self.written = written
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])
-        self.is_tidy = False
-        """Whether the janitor's last round has seen every change of a key."""
+        self.is_compact = False
+        """Whether the expiry scan's last round has seen every change of a key."""
         self.keys: dict[bytes, KeyState] = {}
         self.can_preload = False
         """Whether a key can be loaded without a task: the slot is taken, and the store returns futures."""
         self._is_taken = False
-        storage.note_untidy(slot_id[0])
+        storage.note_change(slot_id[0])
 
     async def take(self) -> None:
         """Fence the former owner. This must precede every read, or the read could miss that owner's last commit."""

@@ -9,14 +9,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.app.model.annotations import name_of
+from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.model.state import StateMap
 from quorate.app.state.changes import Changes, Entries
-from quorate.app.state.head import Head
 from quorate.app.state.key import KeyState, MapReader
 from quorate.app.state.store import Entry, scan_back
+from quorate.app.values.annotations import name_of
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 

@@ -12,7 +12,8 @@ from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
-from quorate.app.model.slots import Slot, SlotId
+from quorate.app.core.records.rows import Address, Commit, Entry, Kind
+from quorate.app.core.records.slots import Slot, SlotId
 
 __all__ = [
     "TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "IndexRange", "IndexStore", "Kind", "Listed", "Match",
@@ -21,38 +22,11 @@ __all__ = [
 
 PAGE_ENTRIES: Final = 256
 
-Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed", "index"]
-"""The kind of an entry; docs/internals/state.md has the formats."""
-
 Listed: TypeAlias = Literal["reminder", "message", "failed"]
 """The kinds that operators list across keys."""
 
 TIMED: Final[frozenset[Kind]] = frozenset({"reminder", "message", "result", "sweep", "bundle"})
 """The kinds whose entries have a due time."""
-
-
-class Address(msgspec.Struct, frozen=True, gc=False):
-    """A key of a component, of at most 1,024 arbitrary bytes, and its slot.
-
-    The slot is a part of the identity of timed entries only. This matters for daemons, which all have the empty key.
-    """
-
-    component: str
-    slot: Slot
-    key: bytes
-
-
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A row beside the head of a key, with a ``name`` of at most 1,024 arbitrary bytes.
-
-    In a commit, a ``value`` of None deletes the entry. ``due`` is in seconds since 1970. The name of a reminder is
-    UTF-8, and its value is empty.
-    """
-
-    kind: Kind
-    name: bytes
-    value: bytes | None
-    due: float | None = None
 
 
 class Due(msgspec.Struct, frozen=True, gc=False):
@@ -62,22 +36,6 @@ class Due(msgspec.Struct, frozen=True, gc=False):
     kind: Kind
     name: bytes
     due: float
-
-
-class Commit(msgspec.Struct, frozen=True, gc=False):
-    """Changes of one key that are stored together or not at all.
-
-    ``version`` is the one that the last load or commit returned. ``head`` is the new head, empty to delete it, or None
-    to keep it. No entry occurs twice. ``is_deletion`` marks a commit that only removes data and records that it did so:
-    a full store should accept it.
-    """
-
-    address: Address
-    epoch: int
-    version: int
-    head: bytes | None
-    entries: Sequence[Entry] = ()
-    is_deletion: bool = False
 
 
 class StateStore(Protocol):

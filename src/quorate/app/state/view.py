@@ -19,20 +19,20 @@ from typing import Any, Final, TypeVar, final
 import msgspec
 
 from quorate.app.core._core import MUST_WAIT, BaseStateView
-from quorate.app.model.annotations import name_of
-from quorate.app.model.call_id import CallId
-from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.core.records.call_id import CallId
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.head import Result
+from quorate.app.core.records.messages import StoredMessage
 from quorate.app.model.component import Component
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
 from quorate.app.state.changes import Changes
-from quorate.app.state.head import Result
 from quorate.app.state.key import KeyState
 from quorate.app.state.maps import StoredMap
-from quorate.app.state.messages import StoredMessage
 from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
+from quorate.app.values.annotations import name_of
 from quorate.errors import ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["StateView"]

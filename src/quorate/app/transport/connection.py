@@ -15,8 +15,8 @@ from typing import Final, cast, final
 import msgspec
 
 from quorate.app.core._core import LAST, PART, PART_BYTES, BaseConnection
+from quorate.app.core.records.wire import Call, Greeting, Message, Publish, decode_greeting, encode_message
 from quorate.app.transport.budget import Budget
-from quorate.app.transport.wire import Call, Greeting, Message, Publish, decode_greeting, encode_message
 from quorate.errors import LimitExceeded, Overloaded
 from quorate.limits import VALUE_BYTES_MAX
 

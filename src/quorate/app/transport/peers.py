@@ -16,11 +16,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias, final
 
 from quorate.app.core._core import BasePeer, Deadlines
-from quorate.app.transport.budget import Budget
-from quorate.app.transport.connection import CLOSE_SECONDS, Connection
-from quorate.app.transport.encryption import Encryption
-from quorate.app.transport.waiting import wait_for
-from quorate.app.transport.wire import (
+from quorate.app.core.records.wire import (
     PING,
     VERSION,
     Call,
@@ -34,6 +30,10 @@ from quorate.app.transport.wire import (
     Reply,
     compute_proof,
 )
+from quorate.app.transport.budget import Budget
+from quorate.app.transport.connection import CLOSE_SECONDS, Connection
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
 __all__ = ["Answer", "Peer", "Peers"]

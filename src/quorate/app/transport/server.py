@@ -9,11 +9,11 @@ import ssl
 from collections.abc import Callable
 from typing import Final, Protocol, final
 
+from quorate.app.core.records.wire import VERSION, Challenge, End, Greeting, Hello, Message, compute_proof
 from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import Listener, Visitor
-from quorate.app.transport.wire import VERSION, Challenge, End, Greeting, Hello, Message, compute_proof
 from quorate.errors import ConfigError
 
 __all__ = ["Receiver", "Server", "stop_listening"]

@@ -17,21 +17,21 @@ from typing import Any, Final, NamedTuple, final
 import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, WAIT_SECONDS
-from quorate.app.hosting.outbox import RETRY
-from quorate.app.hosting.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
-from quorate.app.hosting.trials import next_step, worker_lost
-from quorate.app.model.call_id import fingerprint
-from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.wire import Call, Extra
+from quorate.app.core.variables import current_headers
+from quorate.app.delivery.outbox import RETRY
+from quorate.app.delivery.poison import next_step, worker_lost
+from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
-from quorate.app.model.headers import current_headers
 from quorate.app.model.retry import Retry, backoff
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.state.store import Address
-from quorate.app.transport.wire import Call, Extra
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import Entry, Error, Failure, shorten
+from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
 from quorate.app.workflows.program import StepContext
 from quorate.app.workflows.replay import Replay, Step, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, Overloaded, QuorateError, Unreachable
@@ -59,7 +59,7 @@ class Site(NamedTuple):
     incarnation: str
     epoch: int
     value_max: int
-    store: Callable[[str, Entry], Awaitable[None]]
+    store: Callable[[str, JournalEntry], Awaitable[None]]
 
 
 @final
@@ -68,10 +68,10 @@ class Attempt:
 
     __slots__ = ("_is_late", "_is_stopped", "_site", "_task", "entry", "is_inherited", "step")
 
-    def __init__(self, site: Site, step: Step, entry: Entry | None, is_inherited: bool) -> None:
+    def __init__(self, site: Site, step: Step, entry: JournalEntry | None, is_inherited: bool) -> None:
         self.step = step
         self.is_inherited = is_inherited
-        self.entry = entry = entry or Entry(step.kind, step.name, 0.0)
+        self.entry = entry = entry or JournalEntry(step.kind, step.name, 0.0)
         entry.started, entry.line, entry.digest, entry.until = site.engine.clock.now(), step.line, step.digest, None
         entry.arguments = step.arguments if len(step.arguments) <= SHOWN_BYTES_MAX else b""
         entry.is_compensation = step.is_compensation
@@ -133,7 +133,7 @@ class Attempt:
 
     def _note(self, text: str) -> float:
         entry, now = self.entry, self._site.engine.clock.now()
-        entry.failures = (*entry.failures[1 - FAILURES_KEPT :], Failure(entry.started, now, shorten(text)[:500]))
+        entry.failures = (*entry.failures[1 - FAILURES_KEPT :], AttemptFailure(entry.started, now, shorten(text)[:500]))
         return now
 
     def _prevent(self, error: QuorateError) -> None:
@@ -178,7 +178,7 @@ class Attempt:
 
     async def _begin_trial(self, stack: contextlib.AsyncExitStack) -> bool:
         """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
-        site, entry, trials = self._site, self.entry, self._site.engine.host.trials
+        site, entry, poison = self._site, self.entry, self._site.engine.host.poison
         trial = (
             "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
         )
@@ -188,9 +188,9 @@ class Attempt:
             return False
         while trial == "run alone":
             with contextlib.suppress(Overloaded):
-                await trials.enter()
+                await poison.enter()
                 turn = stack.enter_context(contextlib.ExitStack())
-                turn.callback(trials.leave)
+                turn.callback(poison.leave)
                 stack.callback(asyncio.get_running_loop().call_later(ALONE_SECONDS, turn.close).cancel)
                 break
         entry.epoch, entry.is_alone = site.epoch, trial == "run alone"
@@ -201,13 +201,13 @@ class Attempt:
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
-        program, facilities, method = site.replay.program, site.engine.facilities, step.method
+        program, environment, method = site.replay.program, site.engine.environment, step.method
         extensions, context = program.extensions, StepContext(step.name, program, self._id)
-        context.runtime, context.deadline = facilities.runtime, time.monotonic() + step.policy.timeout
+        context.runtime, context.deadline = environment.runtime, time.monotonic() + step.policy.timeout
         proceed = functools.partial(method.start, site.replay.instance, method.decode_arguments(step.arguments))
         token, finishes = current.set(context), []
         current_headers.set(step.headers)
-        facilities.deadlines.add(context.deadline, Attempt._time_out, self)
+        environment.deadlines.add(context.deadline, Attempt._time_out, self)
         failure: CallFailed | None = None
         try:
             if extensions.middleware or extensions.observers:
@@ -227,7 +227,7 @@ class Attempt:
                 error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
             failure = extensions.exceptions.capture(error, where, has_caller=True)
         finally:
-            facilities.deadlines.remove(self)
+            environment.deadlines.remove(self)
             context.deadline = None
             for finish in finishes:
                 finish(failure)
@@ -246,7 +246,7 @@ class Attempt:
         site, self._is_late = self._site, True
         reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
         definition, shown = site.replay.program.cls.__quorate__, f"{site.address.component} {site.replay.id!r}"
-        site.engine.facilities.problems.count("interrupted", definition, shown, self.step.name, reason)
+        site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
         self.interrupt()
 
     def _encode_result(self, result: Any) -> None:

@@ -11,21 +11,21 @@ from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
-from quorate.app.hosting.activation import Activation
-from quorate.app.hosting.invocation import Refused
-from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.slots import Declaration
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, get_mark, read, stream
 from quorate.app.model.retry import Retry
-from quorate.app.model.slots import Declaration
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Refused
 from quorate.app.state.runs import RUNNING
 from quorate.app.workflows.driver import Driver
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
-from quorate.app.workflows.journal import CHILD, VERSION, Entry, Error, Parent, Record, Status, WorkflowStatus
+from quorate.app.workflows.journal import CHILD, VERSION, Error, JournalEntry, Parent, RunRecord, Status, WorkflowStatus
 from quorate.app.workflows.program import POLICY, Program
 from quorate.app.workflows.stored import StoredRun
 from quorate.app.workflows.workflow import Workflow
@@ -33,7 +33,7 @@ from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, Overload
 from quorate.limits import SLOTS_MAX
 from quorate.mapping import models
 
-__all__ = ["Page", "Runs", "define_workflow", "find_runs"]
+__all__ = ["JournalPage", "Runs", "define_workflow", "find_runs"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
@@ -49,12 +49,12 @@ class _SignalName(msgspec.Struct):
     name: str
 
 
-class Page(msgspec.Struct):
+class JournalPage(msgspec.Struct):
     """A part of a journal, in the order of the names. ``open`` has the attempts and waits that are under way."""
 
-    record: Record
-    entries: dict[str, Entry]
-    open: dict[str, Entry]
+    record: RunRecord
+    entries: dict[str, JournalEntry]
+    open: dict[str, JournalEntry]
     has_more: bool
 
 
@@ -71,7 +71,7 @@ class Runs(Component[str]):
     """The remote interface of one run. Each workflow has a subclass with a ``start`` for its input."""
 
     schema = VERSION
-    by_status = Index(Record, lambda record: (record.status, record.started))
+    by_status = Index(RunRecord, lambda record: (record.status, record.started))
 
     engine: Engine
     __quorate_program__: ClassVar[Program] = None  # type: ignore[assignment]
@@ -141,7 +141,7 @@ class Runs(Component[str]):
         if self._driver is not None:
             self._driver.poke()
 
-    async def _record(self, *, is_running: bool = False) -> Record:
+    async def _record(self, *, is_running: bool = False) -> RunRecord:
         if not (await self._load()).exists:
             text = f"{self._activation} does not exist: it was never started, or its retention has passed"
             raise Refused(InvalidArgument(text))
@@ -192,10 +192,10 @@ class Runs(Component[str]):
         return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
 
     @stream
-    async def result(self, seconds: float) -> AsyncIterator[Entry]:
+    async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
         """Yield the run's final entry, or after ``seconds`` an open entry whose name describes the run's state."""
         if has_waited := (await self._record()).ended is None:
-            waiter, deadlines = asyncio.Future[None](), self.engine.facilities.deadlines
+            waiter, deadlines = asyncio.Future[None](), self.engine.environment.deadlines
             waiters = self._waiters = self._waiters or set()
             waiters.add(waiter)
             deadlines.add(time.monotonic() + seconds, _release, waiter)
@@ -211,7 +211,7 @@ class Runs(Component[str]):
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
-            yield Entry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
+            yield JournalEntry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
     # For other runs
 
@@ -229,7 +229,7 @@ class Runs(Component[str]):
         return True
 
     @call(idempotent=True, retry=Retry(attempts=None))
-    async def child_ended(self, incarnation: str, step: str, outcome: Entry) -> None:
+    async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         stored = await self._load()
         self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
@@ -242,9 +242,12 @@ class Runs(Component[str]):
     # For operators
 
     @read
-    async def entries(self, after: str | None) -> Page:
+    async def entries(self, after: str | None) -> JournalPage:
         """Return a page of the journal."""
-        page, size = Page(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False), 0
+        page, size = (
+            JournalPage(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False),
+            0,
+        )
         async for name, entry in self._stored.journal.items(after=after, limit=PAGE_ENTRIES + 1):
             size += len(entry.value) + len(entry.arguments) + len(entry.error.declared if entry.error else b"")
             if page.entries and (size > PAGE_BYTES or len(page.entries) == PAGE_ENTRIES):

@@ -10,12 +10,12 @@ from typing import Any, Final, Literal, NoReturn, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.records.slots import Declaration
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.slots import Declaration
 from quorate.app.placement.table import Table
-from quorate.app.workflows.component import Page, Runs
-from quorate.app.workflows.journal import END, INPUT, Entry, Journal, Kind, WorkflowStatus, to_datetime
+from quorate.app.workflows.component import JournalPage, Runs
+from quorate.app.workflows.journal import END, INPUT, Journal, JournalEntry, Kind, WorkflowStatus, to_datetime
 from quorate.errors import InvalidArgument
 
 __all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
@@ -71,13 +71,13 @@ def workflows_of(table: Table) -> list[str]:
     return sorted({name for name, offer in offers if {"child_ended", "terminate"} <= set(offer.methods)})
 
 
-async def read_journal(reference: Any) -> tuple[Journal, dict[str, Entry]]:
+async def read_journal(reference: Any) -> tuple[Journal, dict[str, JournalEntry]]:
     """Return the stored journal of a run, and the attempts and waits that are under way."""
 
     def read(after: str | None) -> Any:
         return reference.caller.call(reference, reference.definition.methods["entries"], (after,), {})
 
-    first: Page = await read(None)
+    first: JournalPage = await read(None)
     entries, page = dict(first.entries), first
     while page.has_more:
         page = await read(next(reversed(page.entries)))
@@ -154,7 +154,7 @@ class RunControl:
         await self._at(workflow, id).terminate()
 
 
-def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepReport]:
+def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[StepReport]:
     done = {key: entry for key, entry in journal.entries.items() if entry.position}
     for entry in sorted(done.values(), key=lambda entry: entry.position):
         error = entry.error
@@ -172,7 +172,7 @@ def _steps_of(journal: Journal, under_way: dict[str, Entry]) -> Iterator[StepRep
                 yield _report_of(entry, "waiting")
 
 
-def _report_of(entry: Entry, state: Any) -> StepReport:
+def _report_of(entry: JournalEntry, state: Any) -> StepReport:
     ended, until = (
         None if time is None or time > _LAST_TIME else to_datetime(time) for time in (entry.ended, entry.until)
     )

@@ -21,15 +21,15 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.hosting.activation import Activation
-from quorate.app.hosting.chores import Chore
-from quorate.app.hosting.invocation import Invocation, Refused, Work
+from quorate.app.delivery.work import Chore
 from quorate.app.model.component import Component
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import InternalCall, Invocation, Refused
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.view import StateView
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import CHILD, INPUT, Entry, Error
+from quorate.app.workflows.journal import CHILD, INPUT, Error, JournalEntry
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.replay import Fault, Replay, Step
 from quorate.app.workflows.stored import TIMER, StoredRun
@@ -37,7 +37,7 @@ from quorate.errors import Indeterminate, Moved, QuorateError
 
 __all__ = ["Driver"]
 
-TURN_SECONDS: Final = 120.0
+TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a transaction, which may have to read a whole journal."""
 PASS_OUTCOMES: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
@@ -75,7 +75,7 @@ class Driver:
         self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, on_end: Callable[[], None]
     ) -> None:
         self.is_loaded = False
-        self.children: Final[dict[str, Entry]] = {}
+        self.children: Final[dict[str, JournalEntry]] = {}
         """The outcomes that children have sent, by the step that asked for each."""
         self._engine = engine
         self._program = program
@@ -84,15 +84,15 @@ class Driver:
         self._on_end: Callable[[], None] | None = on_end
         self._attempts: dict[str, Attempt] = {}
         self._finished: list[Attempt] = []
-        self._paused: dict[str, Entry] = {}
+        self._paused: dict[str, JournalEntry] = {}
         """The stored entries of open steps that have no attempt now."""
         self._ready: list[str] = []
-        self._outcomes: list[tuple[str, Entry]] = []
+        self._outcomes: list[tuple[str, JournalEntry]] = []
         self._inherited: set[str] = set()
         self._position = self._loaded_at = 0
-        self._restarted: Entry | None = None
+        self._restarted: JournalEntry | None = None
         self._wakeup: asyncio.Future[None] | None = None
-        self._queued: Work | None = None
+        self._queued: InternalCall | None = None
         self._failure: BaseException | None = None
         self._is_active = False
         """Whether the store says that the run has work to do. No attempt may begin otherwise."""
@@ -100,13 +100,13 @@ class Driver:
 
     # For the component
 
-    def start(self, input: Entry | None = None) -> None:
+    def start(self, input: JournalEntry | None = None) -> None:
         """Drive the run in the background, from ``input`` if the run is new, and otherwise from its journal."""
         self._engine.busy[self] = None
         self._hold = _Hold(self._close)
         self._activation._streams[self._hold] = None
         self._is_closing = self._activation.ending is not None
-        self.task = self._engine.facilities.tasks.start(self._drive(input))
+        self.task = self._engine.environment.tasks.start(self._drive(input))
 
     def poke(self, *, has_timer_fired: bool = False) -> None:
         """Check for signals, outcomes of children, a cancellation and timers once the running call has committed."""
@@ -137,7 +137,7 @@ class Driver:
             self.stop()
         self._wake()
 
-    def open_entries(self) -> Iterator[tuple[str, Entry]]:
+    def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
         """Yield the attempts and the waits that are under way."""
         for key, attempt in self._attempts.items():
             yield key, attempt.entry
@@ -168,7 +168,7 @@ class Driver:
             stored.value_max, stored.journal.put,
         )  # fmt: skip
 
-    def _begin(self, input: Entry) -> None:
+    def _begin(self, input: JournalEntry) -> None:
         self._position = self._loaded_at = 0
         self._is_active = True
         self.children.clear()
@@ -206,7 +206,7 @@ class Driver:
 
     # The loop
 
-    async def _drive(self, input: Entry | None) -> None:
+    async def _drive(self, input: JournalEntry | None) -> None:
         self._program.extensions.resume(self._stored.record.headers)
         try:
             if input is not None:
@@ -268,12 +268,12 @@ class Driver:
         is_busy = self._attempts or self._finished or replay.has_new_patches or replay.fault
         return self._position > self._loaded_at and not is_busy
 
-    def _deliver(self, key: str, entry: Entry) -> None:
+    def _deliver(self, key: str, entry: JournalEntry) -> None:
         if self.replay.fault is None:
             self.replay.deliver(key, entry)
 
     async def _sleep(self) -> None:
-        self._wakeup = self._engine.facilities.tasks.loop.create_future()
+        self._wakeup = self._engine.environment.tasks.loop.create_future()
         await self._wakeup
 
     async def _rest(self) -> None:
@@ -332,9 +332,9 @@ class Driver:
                 attempt = Attempt(self._site, step, self._paused.pop(key, None), key in self._inherited)
                 self._inherited.discard(key)
                 self._attempts[key] = attempt
-                self._engine.facilities.tasks.start(self._attempt(attempt))
+                self._engine.environment.tasks.start(self._attempt(attempt))
 
-    def _must_wait(self, step: Step, entry: Entry) -> bool:
+    def _must_wait(self, step: Step, entry: JournalEntry) -> bool:
         """Return whether a step must back off. A cancellation ends the pause before a retry, but not before a skip."""
         is_due = entry.until is None or entry.until <= self._engine.clock.now()
         return not is_due and (not step.is_abandoned or entry.error is not None)
@@ -356,9 +356,12 @@ class Driver:
             del self._attempts[key]
             self._wake()
 
-    def _report(self, entry: Entry) -> None:
+    def _report(self, entry: JournalEntry) -> None:
         """List a failing step among the worker's problems until it has an outcome."""
-        problems, subject = self._engine.facilities.problems, (self._activation.owned, self._activation.key, entry.name)
+        problems, subject = (
+            self._engine.environment.problems,
+            (self._activation.owned, self._activation.key, entry.name),
+        )
         if entry.ended is None:
             problems.add(
                 *subject, entry.failures[-1].text, failures=entry.attempts + entry.prevented, retry_at=entry.until
@@ -366,12 +369,12 @@ class Driver:
         else:
             problems.remove(*subject)
 
-    def _number(self, key: str, entry: Entry) -> tuple[str, Entry]:
+    def _number(self, key: str, entry: JournalEntry) -> tuple[str, JournalEntry]:
         if entry.ended is not None:
             entry.position = self._position = self._position + 1
         return key, entry
 
-    async def _store_one(self) -> tuple[str, Entry]:
+    async def _store_one(self) -> tuple[str, JournalEntry]:
         attempt = self._finished.pop(0)
         key, entry = self._number(attempt.step.key, attempt.entry)
         await self._stored.write(key, entry)
@@ -382,7 +385,7 @@ class Driver:
     async def _in_turn(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a function as a transaction of the key, and wait for its commit."""
 
-        async def run(work: Work, component: Component[Any], state: StateView) -> None:
+        async def run(work: InternalCall, component: Component[Any], state: StateView) -> None:
             self._queued = None
             if self._is_stopped:
                 return
@@ -399,7 +402,7 @@ class Driver:
 
         if self._activation.ending is not None:
             raise Moved("the key is being deactivated")
-        work = self._queued = Work("hook", "run", TURN_SECONDS, run)
+        work = self._queued = InternalCall("hook", "run", TRANSACTION_SECONDS, run)
         work.is_transaction = True
         self._activation.receive_own(work)
         if (error := await work.outcome) is not None:
@@ -489,13 +492,13 @@ class Driver:
             await stored.save(status="running", is_waiting=is_waiting, **fields)
         self._outcomes, self._is_active, self._is_at_rest = outcomes, not is_waiting, is_waiting
 
-    async def _next_event(self, fields: dict[str, Any]) -> tuple[str, Entry] | None:
+    async def _next_event(self, fields: dict[str, Any]) -> tuple[str, JournalEntry] | None:
         """Return the pending cancellation, or the outcome of the wait that ended first."""
         replay, stored, now = self.replay, self._stored, self._engine.clock.now()
         if stored.record.cancel == "requested" and not replay.is_ending:
             fields["cancel"] = "raised"
-            return "cancel", Entry("cancel", "cancel", now, ended=now)
-        first: tuple[float, Step, Entry | None] | None = None
+            return "cancel", JournalEntry("cancel", "cancel", now, ended=now)
+        first: tuple[float, Step, JournalEntry | None] | None = None
         names = set()
         for step in list(replay.waits.values()):
             arrival = self.children.get(step.source) if step.kind == "child" else None
@@ -524,15 +527,15 @@ class Driver:
         return step.key, entry
 
 
-def _entry_of(step: Step) -> Entry:
-    return Entry(step.kind, step.name, step.since, step.line, until=step.until)
+def _entry_of(step: Step) -> JournalEntry:
+    return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
 
 
-def _summary_of(entry: Entry) -> Entry:
-    return Entry(entry.kind, entry.name, entry.started, entry.line, until=entry.until)
+def _summary_of(entry: JournalEntry) -> JournalEntry:
+    return JournalEntry(entry.kind, entry.name, entry.started, entry.line, until=entry.until)
 
 
-def _size_of(entry: Entry) -> int:
+def _size_of(entry: JournalEntry) -> int:
     failures = sum(len(failure.text) for failure in entry.failures)
     error = 0 if entry.error is None else len(entry.error.declared) + 2 * len(entry.error.message)
     return len(entry.value) + len(entry.arguments) + failures + error + 500

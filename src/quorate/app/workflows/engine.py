@@ -8,11 +8,11 @@ from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
-from quorate.app.hosting.agenda import RETRY_SECONDS, RETRY_SECONDS_MAX
-from quorate.app.hosting.host import Host
+from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import Table
+from quorate.app.runtime.host import Host
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.replay import Step, runtime_for_runs
 
@@ -38,9 +38,9 @@ class Engine:
         self.host: Final = host
         self.caller: Final = caller
         self.table: Final = table
-        self.facilities: Final = host.facilities
-        self.clock: Final = host.facilities.runtime.clock
-        self.runtime: Final = runtime_for_runs(host.facilities.runtime)
+        self.environment: Final = host.environment
+        self.clock: Final = host.environment.runtime.clock
+        self.runtime: Final = runtime_for_runs(host.environment.runtime)
         self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
         self.busy: Final[dict[object, None]] = {}

@@ -13,11 +13,11 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
 
 from quorate.app.calling.reference import Reference
-from quorate.app.model.clock import Duration, to_seconds
-from quorate.app.model.codec import Codec
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
-from quorate.app.workflows.journal import Entry, WorkflowStatus
+from quorate.app.values.codec import Codec
+from quorate.app.workflows.journal import JournalEntry, WorkflowStatus
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
@@ -84,7 +84,7 @@ class Signal(Generic[T]):
 def _outcome_method(workflow: str) -> Method:
     """Return the stream ``result`` as a read. Its only value is the reply, and it is retried like a read."""
 
-    async def outcome(seconds: float) -> Entry:
+    async def outcome(seconds: float) -> JournalEntry:
         raise NotImplementedError
 
     return Method(workflow, "result", read(outcome), Codec())
@@ -181,7 +181,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         while True:
             wait = min(max(deadline - time.monotonic(), 0.0), POLL_SECONDS)
             try:
-                entry: Entry = await self.caller.call(self._with(wait + ANSWER_SECONDS, None), method, (wait,), {})
+                entry: JournalEntry = await self.caller.call(
+                    self._with(wait + ANSWER_SECONDS, None), method, (wait,), {}
+                )
             except (Moved, Overloaded, RequestTimeout, Unreachable):
                 if time.monotonic() >= deadline:
                     raise

@@ -10,13 +10,27 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from quorate.app.model.exceptions import Exceptions
 from quorate.app.state.runs import RunHead
+from quorate.app.values.exceptions import Exceptions
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
-    "CHILD", "END", "INPUT", "STEPS_MAX", "VERSION", "Entry", "Error", "Failure", "Journal", "Kind", "Parent", "Record",
-    "Status", "WorkflowStatus", "shorten", "to_datetime",
+    "CHILD",
+    "END",
+    "INPUT",
+    "STEPS_MAX",
+    "VERSION",
+    "AttemptFailure",
+    "Error",
+    "Journal",
+    "JournalEntry",
+    "Kind",
+    "Parent",
+    "RunRecord",
+    "Status",
+    "WorkflowStatus",
+    "shorten",
+    "to_datetime",
 ]  # fmt: skip
 
 VERSION: Final = 1
@@ -81,7 +95,7 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
         return exceptions.restore(failure) or failure
 
 
-class Failure(msgspec.Struct, frozen=True, array_like=True):
+class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     """An attempt that has failed or was prevented."""
 
     started: float
@@ -89,7 +103,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     text: str
 
 
-class Entry(msgspec.Struct, omit_defaults=True, gc=False):
+class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """A step. It has an outcome, which is ``value`` or ``error``, if it has a ``position``."""
 
     kind: Kind
@@ -110,13 +124,13 @@ class Entry(msgspec.Struct, omit_defaults=True, gc=False):
     attempts: int = 0
     """The number of attempts, excluding prevented ones."""
     prevented: int = 0
-    failures: tuple[Failure, ...] = ()
+    failures: tuple[AttemptFailure, ...] = ()
     """The most recent failures."""
     until: float | None = None
     """The time of the next attempt, or the end of the wait."""
     epoch: int = 0
     is_alone: bool = False
-    """The mark of a trial; see ``hosting/trials.py``."""
+    """The mark of a trial; see ``delivery/poison.py``."""
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True):
@@ -128,7 +142,7 @@ class Parent(msgspec.Struct, frozen=True, array_like=True):
     step: str
 
 
-class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
+class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The state of a run. Its size does not depend on the number of steps, and a step alone does not write it."""
 
     version: int
@@ -150,7 +164,7 @@ class Record(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """For each name with unread signals, the number of the first and of the one after the last."""
     parents: int = 0
     timer: float | None = None
-    waits: tuple[Entry, ...] = ()
+    waits: tuple[JournalEntry, ...] = ()
     """For operators: the first things that a waiting run waits for."""
     reason: str = ""
     line: str = ""
@@ -163,8 +177,8 @@ class Journal(msgspec.Struct, frozen=True):
 
     workflow: str
     id: str
-    record: Record
-    entries: dict[str, Entry]
+    record: RunRecord
+    entries: dict[str, JournalEntry]
 
     @classmethod
     def from_json(cls, text: bytes | str) -> Journal:
@@ -194,7 +208,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     line: str = ""
 
     @classmethod
-    def of(cls, workflow: str, id: str, record: Record) -> WorkflowStatus:
+    def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
         """Return the status that a record shows."""
         ended = None if record.ended is None else to_datetime(record.ended)
         waits = tuple(entry.name for entry in record.waits)

@@ -15,24 +15,24 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.model.annotations import name_of
-from quorate.app.model.codec import ENCODING_ERRORS
+from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.fidelity import SCALARS, is_equal
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
+from quorate.app.values.annotations import name_of
+from quorate.app.values.fidelity import SCALARS, is_equal
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "Policy", "Program", "StepContext"]
+__all__ = ["POLICY", "Program", "StepContext", "StepPolicy"]
 
 POLICY: Final = "__quorate_step__"
 NEAR_FRAMES: Final = 4
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
-class Policy(NamedTuple):
+class StepPolicy(NamedTuple):
     """The options of a ``@step``. ``function`` is the method itself, marked as a call."""
 
     function: Callable[..., Any]
@@ -69,7 +69,7 @@ class Program:
         """The type of each signal."""
         self.retention: Final = retention
         members = dict(inspect.getmembers(cls, inspect.isfunction))
-        self._policies: dict[Policy, str] = {
+        self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
         }
         self._members = members
@@ -78,7 +78,7 @@ class Program:
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches(member.__code__)}))
 
-    def method(self, policy: Policy) -> Method:
+    def method(self, policy: StepPolicy) -> Method:
         """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
         method = self._methods.get(policy.function)
         if method is None:

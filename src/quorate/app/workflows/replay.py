@@ -20,15 +20,15 @@ import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import target_of
-from quorate.app.model.call_id import fingerprint
+from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.slots import place_of
+from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
-from quorate.app.model.headers import current_headers
 from quorate.app.model.methods import Method
-from quorate.app.model.slots import place_of
-from quorate.app.workflows.journal import STEPS_MAX, Entry, Error, Kind, Parent, Record, shorten
+from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, shorten
 from quorate.app.workflows.loop import RunLoop
-from quorate.app.workflows.program import POLICY, Policy, Program
+from quorate.app.workflows.program import POLICY, Program, StepPolicy
 from quorate.errors import CallFailed, Canceled, QuorateError, RequestTimeout, WaitTimeout
 
 __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "is_workflow", "runtime_for_runs"]
@@ -74,7 +74,7 @@ class Step:
     since: float
     future: asyncio.Future[Any]
     method: Method
-    policy: Policy
+    policy: StepPolicy
     reference: Reference
 
     def __init__(self, kind: Kind, name: str, line: str, decode: Callable[[bytes], Any]) -> None:
@@ -147,7 +147,7 @@ class Replay:
     """
 
     def __init__(
-        self, program: Program, id: str, record: Record, runtime: Runtime, resources: Mapping[str, object]
+        self, program: Program, id: str, record: RunRecord, runtime: Runtime, resources: Mapping[str, object]
     ) -> None:
         self.program: Final = program
         self.id: Final = id
@@ -180,7 +180,7 @@ class Replay:
 
     # For the driver
 
-    def begin(self, input: Entry) -> None:
+    def begin(self, input: JournalEntry) -> None:
         """Run the code until it first waits."""
 
         def start() -> None:
@@ -192,7 +192,7 @@ class Replay:
         contextvars.Context().run(start)
         self._drain()
 
-    def replay(self, input: Entry, entries: Mapping[str, Entry]) -> Iterator[None]:
+    def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry]) -> Iterator[None]:
         """Start the run, and deliver the stored outcomes. Yields after each, so that the caller can do other work."""
         outcomes = sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
         self._stored = outcomes[-1][1].position if outcomes else 0
@@ -207,7 +207,7 @@ class Replay:
             if entry.kind == "call" and not entry.position:  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
 
-    def deliver(self, key: str, entry: Entry) -> None:
+    def deliver(self, key: str, entry: JournalEntry) -> None:
         """Deliver a durable outcome, and run the code until it waits again."""
         self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
         if entry.kind == "cancel":
@@ -230,7 +230,7 @@ class Replay:
                 self._waiting_line(),
             )
 
-    def _match(self, key: str, entry: Entry) -> Step | None:
+    def _match(self, key: str, entry: JournalEntry) -> Step | None:
         step = self.steps.get(key) or self.waits.get(key)
         if step is None:
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
@@ -252,7 +252,7 @@ class Replay:
             step.line,
         )
 
-    def _resolve(self, step: Step, entry: Entry) -> None:
+    def _resolve(self, step: Step, entry: JournalEntry) -> None:
         if entry.error is None:
             try:
                 step.future.set_result(step.decode(entry.value))
@@ -389,7 +389,7 @@ class Replay:
             self.refuse(str(error), step.line)
         return step
 
-    def _prepare_step(self, policy: Policy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
+    def _prepare_step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
         method = self.program.method(policy)
         step = self._prepare("step", method.name, method, arguments, named)
         step.policy = policy
@@ -416,7 +416,7 @@ class Replay:
         step.key = f"{step.target}#{number}"
         return step
 
-    def step(self, policy: Policy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         """Return the coroutine for a call of a ``@step``."""
         return self._await(self._number(self._prepare_step(policy, arguments, named)))
 

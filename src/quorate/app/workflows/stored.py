@@ -9,12 +9,12 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.core._core import TooLarge
+from quorate.app.core.records.messages import StoredMessage
 from quorate.app.model.clock import Clock
-from quorate.app.state.messages import StoredMessage
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal import END, INPUT, VERSION, Entry, Error, Parent, Record
+from quorate.app.workflows.journal import END, INPUT, VERSION, Error, JournalEntry, Parent, RunRecord
 from quorate.app.workflows.program import Program
 from quorate.errors import Overloaded
 from quorate.limits import VALUE_BYTES_MAX
@@ -34,23 +34,23 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class StoredRun:
     """The record of a run, its ``journal``, its unread signals, and the parents that wait for its outcome."""
 
-    record: Record
+    record: RunRecord
     """Set only if the run exists."""
 
     def __init__(self, state: StateView, program: Program, clock: Clock) -> None:
         self.state: Final = state
-        self.journal: Final = state.map("journal", Entry)
+        self.journal: Final = state.map("journal", JournalEntry)
         self.exists = False
         largest = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX)
         self.value_max: Final = max(largest - OVERHEAD_BYTES, largest // 2)
         """The size of the largest input, result or signal."""
         self._program = program
         self._clock = clock
-        self._outcome: Entry | None = None
+        self._outcome: JournalEntry | None = None
 
     async def load(self) -> None:
         """Read the record."""
-        record: Record | None = await self.state.get(Record, default=None)
+        record: RunRecord | None = await self.state.get(RunRecord, default=None)
         if record is not None:
             self.record, self.exists = record, True
 
@@ -72,7 +72,7 @@ class StoredRun:
             await self.state.set_reminder(TIMER, new.timer)
         self.record = new
 
-    def write(self, name: str, entry: Entry) -> Awaitable[None]:
+    def write(self, name: str, entry: JournalEntry) -> Awaitable[None]:
         """Write an entry of a journal that has its input. This is ``journal.put`` without the checks of a value."""
         state = self.state
         if not state.key.is_loaded:  # a commit of a sweep or of the outbox has failed
@@ -85,11 +85,11 @@ class StoredRun:
 
     # Beginning and end
 
-    async def start(self, input: bytes, digest: bytes, headers: dict[str, str] | None) -> Entry:
+    async def start(self, input: bytes, digest: bytes, headers: dict[str, str] | None) -> JournalEntry:
         """Store a new run, and return the entry of its input."""
         now, patches = self._clock.now(), self._program.patches
         await self.state.prepare("a workflow", format=3)
-        record = Record(
+        record = RunRecord(
             os.urandom(12).hex(), version=VERSION, status="running", started=now, digest=digest,
             epoch=self.state.key.slot.epoch, headers=headers, known_patches=patches,
         )  # fmt: skip
@@ -99,7 +99,7 @@ class StoredRun:
         self.record, self.exists = record, True
         return entry
 
-    async def restart(self, input: bytes) -> Entry:
+    async def restart(self, input: bytes) -> JournalEntry:
         """Begin a new incarnation, and return the entry of its input."""
         await self.journal.clear()
         await self.save(
@@ -109,15 +109,15 @@ class StoredRun:
         )  # fmt: skip
         return await self._put_input(input)
 
-    async def _put_input(self, input: bytes) -> Entry:
-        entry = Entry("input", INPUT, self._clock.now(), value=input)
+    async def _put_input(self, input: bytes) -> JournalEntry:
+        entry = JournalEntry("input", INPUT, self._clock.now(), value=input)
         await self.journal.put(INPUT, entry)
         return entry
 
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
         """Store the outcome, and send it to a parent. If more parents wait, the timer is due at once."""
         now = self._clock.now()
-        self._outcome = Entry("end", END, now, ended=now, value=value, error=error)
+        self._outcome = JournalEntry("end", END, now, ended=now, value=value, error=error)
         await self.write(END, self._outcome)
         parents = self.record.parents
         if parents and len(value) + len(error.declared if error else b"") < self.value_max // 2:
@@ -129,7 +129,7 @@ class StoredRun:
             reason="" if error is None else error.message[:500], **fields,
         )  # fmt: skip
 
-    async def outcome(self) -> Entry:
+    async def outcome(self) -> JournalEntry:
         """Return the last entry of a run that has ended."""
         outcome = self._outcome or await self.journal.get(END)
         assert outcome is not None, "it is stored together with the end"
@@ -183,24 +183,24 @@ class StoredRun:
             raise Overloaded(
                 f"{self.state.key.shown} has {UNREAD_MAX:,} unread signals {name}: try again when it has read some"
             )
-        await self.state.map("signals", Entry).put(
-            f"{name}/{end}", Entry("signal", name, self._clock.now(), value=value)
+        await self.state.map("signals", JournalEntry).put(
+            f"{name}/{end}", JournalEntry("signal", name, self._clock.now(), value=value)
         )
         return {**signals, name: (first, end + 1)}
 
-    async def next_signal(self, name: str) -> Entry | None:
+    async def next_signal(self, name: str) -> JournalEntry | None:
         """Return the oldest unread signal of a name."""
         if name not in self.record.signals:
             return None
-        return await self.state.map("signals", Entry).get(f"{name}/{self.record.signals[name][0]}")
+        return await self.state.map("signals", JournalEntry).get(f"{name}/{self.record.signals[name][0]}")
 
     async def remove_signal(self, name: str) -> dict[str, tuple[int, int]]:
         """Delete the oldest unread signal of a name, and return the new ``signals`` of the record."""
         signals = dict(self.record.signals)
         first, end = signals.pop(name)
-        await self.state.map("signals", Entry).delete(f"{name}/{first}")
+        await self.state.map("signals", JournalEntry).delete(f"{name}/{first}")
         return signals if first + 1 == end else {**signals, name: (first + 1, end)}
 
 
-def _needs_owner(record: Record) -> bool:
+def _needs_owner(record: RunRecord) -> bool:
     return not record.is_waiting and record.ended is None

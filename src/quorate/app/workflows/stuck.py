@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.app.hosting.verdict import Pile
+from quorate.app.health.status import WorkCount
 from quorate.app.model.context import Runtime
 from quorate.app.model.search import Count, Find, Page, Query
-from quorate.app.model.terms import encode_part
 from quorate.app.placement.table import Table
+from quorate.app.values.terms import encode_part
 from quorate.app.workflows.control import workflows_of
 from quorate.errors import QuorateError
 
@@ -19,12 +19,12 @@ class _Started(msgspec.Struct):
     started: float
 
 
-async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, Pile | str]:
+async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCount | str]:
     """Return the stuck runs of each workflow, or why they are not known. Their age counts from their start."""
     return {workflow: await _count(workflow, runtime) for workflow in workflows_of(table)}
 
 
-async def _count(workflow: str, runtime: Runtime) -> Pile | str:
+async def _count(workflow: str, runtime: Runtime) -> WorkCount | str:
     query = Query.of((workflow, "by_status", 1), [encode_part("stuck")], b"", b"", False)
     try:
         count: int = await runtime.search(Count(query), int)
@@ -32,4 +32,4 @@ async def _count(workflow: str, runtime: Runtime) -> Pile | str:
     except QuorateError as error:
         return str(error)
     ages = [runtime.clock.now() - msgspec.msgpack.decode(hit.value, type=_Started).started for hit in hits]
-    return Pile(count, max([0.0, *ages]))
+    return WorkCount(count, max([0.0, *ages]))

@@ -7,12 +7,12 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, ParamSpec, TypeVar, overload
 
-from quorate.app.model.clock import Duration, to_seconds
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
 from quorate.app.workflows.handle import WorkflowHandle, current_replay, seconds_to_wait
-from quorate.app.workflows.program import POLICY, Policy, StepContext
+from quorate.app.workflows.program import POLICY, StepContext, StepPolicy
 from quorate.app.workflows.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -129,7 +129,7 @@ def step(
     def decorate(function: Callable[..., Any]) -> Any:
         if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
-        policy, action = Policy(call(function), retry, seconds, concurrency), f"the step {function.__name__}()"
+        policy, action = StepPolicy(call(function), retry, seconds, concurrency), f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())
         def begin(self: object, *arguments: Any, **named: Any) -> Any:

@@ -16,7 +16,7 @@ from typing import Final
 
 import quorate.app as q
 from quorate import aio
-from quorate.app.state import receipts
+from quorate.app.delivery import receipts
 from quorate.errors import QuorateError
 from quorate.testing.child_process import die_with_parent, send_reply
 from quorate.testing.torture.bank import Account, PipelinedAccount

@@ -38,7 +38,7 @@ def call(
     """
     from quorate.app.admin.arguments import parse_arguments
     from quorate.app.admin.connection import listed
-    from quorate.app.admin.values import to_json
+    from quorate.app.values.json import to_json
     from quorate.cli.commands.app.loading import load
 
     program = load(target)
@@ -78,7 +78,7 @@ def call(
 
 
 def _parse_destination(definition: Definition, key: bytes) -> dict[str, Any]:
-    from quorate.app.hosting.maintenance import parse_key
+    from quorate.app.admin.handler import parse_key
 
     kind = definition.declaration.kind
     if kind.startswith("daemon"):

@@ -35,9 +35,9 @@ def erase(component: str, key: bytes | None, yes: bool, store: str, as_json: boo
     The command asks for confirmation. Messages that the key has sent are still delivered. A singleton has no KEY.
     """
     from quorate.app.admin.readers import open_reader
+    from quorate.app.admin.requests import Erase
     from quorate.app.admin.state import Inspector, find_address
-    from quorate.app.admin.values import key_fields
-    from quorate.app.hosting.requests import Erase
+    from quorate.app.values.json import key_fields
 
     async def survey() -> tuple[Address, bool]:
         async with connect_admin(**target) as admin, open_reader(admin, store) as reader:

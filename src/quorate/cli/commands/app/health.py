@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from quorate.app import Running
-from quorate.app.metrics import merge_processes
+from quorate.app.health.metrics import merge_processes
 from quorate.errors import ConfigError, Unreachable
 from quorate.node.health import Health
 from quorate.node.metrics import MISSING

@@ -57,7 +57,7 @@ async def _scope(inspector: Inspector, component: str | None, key: bytes | None)
 
 def shown_key(row: Document) -> str:
     """Return the key of a row for a terminal."""
-    from quorate.app.admin.values import key_of
+    from quorate.app.values.json import key_of
 
     return readable(key_of(row))
 
@@ -182,7 +182,7 @@ def set_state(
 
     Exit codes: 0 the value is stored; 1 the condition does not hold, or the command has failed.
     """
-    from quorate.app.admin.values import from_json, parse_json
+    from quorate.app.values.json import from_json, parse_json
 
     if len(words) > 2:
         raise InvalidArgument("too many arguments: put single quotes around the JSON")
@@ -213,8 +213,8 @@ async def _write(
     key: bytes | None, value: bytes | None, schema: int | None, map_name: str | None, item: str | None, component: str,
     if_value: bytes | None, if_missing: bool, as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
+    from quorate.app.admin.requests import Write, WriteIf, digest_of
     from quorate.app.admin.state import find_address
-    from quorate.app.hosting.requests import Write, WriteIf, digest_of
 
     _check_item(map_name, item)
     if if_value is not None and if_missing:
@@ -253,7 +253,7 @@ async def _find(admin: Admin, address: Address, map_name: str | None, item: str 
 
 
 def _read_expected(text: bytes) -> bytes:
-    from quorate.app.admin.values import from_json, parse_json
+    from quorate.app.values.json import from_json, parse_json
 
     try:
         return from_json(parse_json(Path(os.fsdecode(text[1:])).read_bytes() if text.startswith(b"@") else text))
@@ -263,7 +263,7 @@ def _read_expected(text: bytes) -> bytes:
 
 def _check_expected(subject: str, stored: bytes | None, expected: bytes | None) -> None:
     """Compare two values as `state get` shows them, regardless of the order of their fields."""
-    from quorate.app.admin.values import to_json
+    from quorate.app.values.json import to_json
 
     ours, theirs = (data and json.dumps(to_json(data), sort_keys=True) for data in (stored, expected))
     if ours != theirs:

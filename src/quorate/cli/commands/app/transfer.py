@@ -99,7 +99,7 @@ def migrate(
     it is interrupted.
     """
     from quorate.app.admin.transfer import Place
-    from quorate.app.state.binding import open_catalog
+    from quorate.app.stores.binding import open_catalog
 
     if any(value is not None and not value.strip() for value in (to_store, to_url)):
         raise InvalidArgument("--to-store or --to-url is empty: pass a URL, or omit the option")
@@ -140,7 +140,7 @@ async def _open_place(name: str, url: str | None, store: str, timeout: float) ->
     from quorate.app import App
     from quorate.app.admin.stopped import StoppedApp
     from quorate.app.admin.transfer import Place
-    from quorate.app.state.binding import open_catalog
+    from quorate.app.stores.binding import open_catalog
 
     App(name)  # checks the name
     with open_catalog(name, store) as catalog:

@@ -1,0 +1,237 @@
+"""Serves the requests of operators.
+
+State is changed between two instances of its key, so no code of the component takes part. The old instance cannot
+overwrite the change in ``on_deactivate``, and a key that cannot be activated because of its state can be repaired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.admin.erase import serve_erasing
+from quorate.app.admin.requests import (
+    Entries,
+    Erase,
+    Examine,
+    Keys,
+    Load,
+    Measure,
+    ParseKey,
+    Release,
+    Request,
+    Scan,
+    Settle,
+    Write,
+    WriteIf,
+    digest_of,
+)
+from quorate.app.core.records.failures import encode_error
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.wire import Call, Reply, SendAnswer
+from quorate.app.delivery.outbox import receiver_of
+from quorate.app.delivery.work import Chore
+from quorate.app.health.monitor import HealthMonitor
+from quorate.app.indexes.requests import Prepare, Reindex
+from quorate.app.indexes.writer import IndexWriter
+from quorate.app.model.definition import Definition
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.results import make_room
+from quorate.app.state.store import Address, Entry, StateStore
+from quorate.app.state.view import StateView
+from quorate.app.stats.traffic import Meter, Traffic
+from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
+
+__all__ = ["RequestHandler", "parse_key"]
+
+WAITING_SHARE: Final = 0.8
+"""The share of its timeout that a change may spend waiting. The rest is for the commit, or for a definite refusal."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class RequestHandler:
+    """Answers the requests in :mod:`quorate.app.admin.requests`."""
+
+    def __init__(
+        self,
+        host: Host,
+        definitions: Mapping[str, Definition],
+        store: StateStore,
+        monitor: HealthMonitor,
+        indexes: IndexWriter,
+    ) -> None:
+        self._indexes = indexes
+        self._host = host
+        self._definitions = definitions
+        self._store = store
+        self._monitor = monitor
+        self._meter = Meter(host.environment.runtime)
+
+    def receive(self, call: Call, answer: SendAnswer) -> None:
+        """Serve a request in the background."""
+        self._host.environment.tasks.start(self._answer(call, answer))
+
+    def close(self) -> None:
+        """Stop measuring."""
+        self._meter.stop()
+
+    async def _answer(self, call: Call, answer: SendAnswer) -> None:
+        try:
+            result = await self._serve(_decode(call.arguments), time.monotonic() + call.seconds * WAITING_SHARE)
+        except QuorateError as error:
+            answer(encode_error(call.id, error))
+        except Exception as error:  # a custom store may raise anything
+            _log.exception("a request of an operator has failed")
+            answer(encode_error(call.id, Indeterminate(f"the worker raised {error!r}; see its log")))
+        else:
+            answer(Reply(call.id, msgspec.Raw(msgspec.msgpack.encode(result))))
+
+    async def _serve(self, request: Request, start_by: float) -> object:
+        match request:
+            case Load(address):
+                return await self._store.load(address)
+            case Scan(address, kind, start, end, limit):
+                return await self._store.scan(address, kind, start, end, limit)
+            case Keys(component, start, limit):
+                return await self._store.keys(component, start, limit)
+            case Entries(component, listed, of, after, limit):
+                return await self._store.entries(component, listed, of, after, limit)
+            case ParseKey(component, text):
+                return parse_key(self._definitions[component], text)
+            case Measure():
+                return Traffic(self._meter.report(), self._host.active)
+            case Examine(for_app):
+                return await self._monitor.report(start_by, for_app=for_app)
+            case Settle(address, name):
+                owned = self._owned(address)
+                async with self._host.courier.hold(Chore.of(owned, address.key, "message", name), start_by):
+                    return await self._settle(owned, request)
+            case Erase(address) | Release(address):
+                return await serve_erasing(self._host, self._owned(address), request, start_by)
+            case Write(address):
+                owned = self._owned(address)
+                write = functools.partial(self._write, owned, request)
+                await self._host.between_instances(owned, address.key, write, start_by)
+                return None
+            case Prepare():
+                return await self._indexes.prepare(request)
+            case Reindex():
+                return await self._indexes.reindex(request)
+            case _:
+                return await self._indexes.queries.serve(request)
+
+    def _owned(self, address: Address) -> OwnedSlot:
+        owned = self._host.owned.get((address.component, address.slot))
+        if owned is None or owned.closing or not self._host.is_alive():
+            raise Moved(f"slot {address.slot} of {address.component} is moving; try again")
+        if owned.definition.state != "store":
+            raise InvalidArgument(f"{address.component} has state={owned.definition.state!r}, so it stores nothing")
+        return owned
+
+    @contextlib.contextmanager
+    def _open(self, owned: OwnedSlot, address: Address) -> Iterator[KeyState]:
+        if self._owned(address) is not owned:
+            raise Moved(f"slot {address.slot} of {address.component} has moved; try again")
+        with contextlib.closing(owned.open(address.key)) as state:
+            yield state
+
+    async def _write(self, owned: OwnedSlot, request: Write) -> None:
+        with self._open(owned, request.address) as state:
+            await state.load()
+            if isinstance(request, WriteIf):
+                await _check_unchanged(state, owned.definition, request)
+            if request.map is None:
+                if request.value is not None:
+                    await make_room(state, len(request.value))
+                schema = state.latest.schema if state.latest.value else owned.definition.cls.schema
+                value = () if request.value is None else (msgspec.Raw(request.value),)
+                await state.commit(Changes(schema=schema if request.schema is None else request.schema, value=value))
+            else:
+                items = StateView(state, owned.definition).map(request.map, msgspec.Raw)
+                if request.item is None:
+                    await items.clear()
+                elif request.value is None:
+                    await items.delete(request.item)
+                else:
+                    await items.put(request.item, msgspec.Raw(request.value))
+            self._host.environment.problems.remove(owned, request.address.key, "on_activate")
+            _log.warning("an operator has changed the state of %s", state.shown)
+
+    async def _settle(self, owned: OwnedSlot, request: Settle) -> int:
+        with self._open(owned, request.address) as state:
+            names, count, step = (request.name, *request.more), 0, max(self._store.entries_max // 2, 1)
+            for start in range(0, len(names), step):
+                finding = (_find_message(state, name) for name in names[start : start + step])
+                entries = [entry for entry in await asyncio.gather(*finding) if entry is not None]
+                if not entries:
+                    continue
+                changes = Changes()
+                for entry in entries:
+                    message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
+                    if entry.kind == "failed":
+                        changes.add(Entry("failed", entry.name, None))
+                        if request.action == "retry":  # under a new number: the receiver has skipped the old one
+                            is_overtaken = entry.name in request.overtaken
+                            changes.messages.append(
+                                msgspec.structs.replace(message, failures=0, error="", is_overtaken=is_overtaken)
+                            )
+                    elif request.action == "drop":
+                        changes.remove_message(entry.name)
+                if changes:  # a waiting message is tried anyway when its pair is released
+                    await state.commit(changes)
+                count += len(entries)
+                outbox = self._host.outbox
+                ids = f"the message {message.id}" if len(entries) == 1 else f"{len(entries)} messages"
+                action = outbox.action(outbox.locate(receiver_of(entries[0])))
+                self._host.environment.problems.remove(owned, request.address.key, action)
+                _log.warning("an operator has asked to %s %s of %s", request.action, ids, state.shown)
+            return count
+
+
+async def _check_unchanged(state: KeyState, definition: Definition, request: WriteIf) -> None:
+    if request.map is None or request.item is None:
+        stored = next(iter(state.latest.value), None)
+    else:
+        stored = await StateView(state, definition).map(request.map, msgspec.Raw).get(request.item)
+    if digest_of(stored) != request.digest:
+        raise Rejected(
+            f"a call or on_deactivate() has just changed the state of {state.shown}, so nothing was written: read it "
+            "again with `quorate app state get`"
+        )
+
+
+async def _find_message(state: KeyState, name: bytes) -> Entry | None:
+    return await state.get("failed", name) or await state.get("message", name)
+
+
+def _decode(data: bytes) -> Request:
+    try:
+        request: Request = msgspec.msgpack.decode(data, type=Request)
+    except msgspec.DecodeError as error:
+        raise Unsupported(f"this worker does not know the request ({error}): upgrade it") from None
+    return request
+
+
+def parse_key(definition: Definition, text: bytes) -> bytes:
+    """Return the stored form of a key that the operator typed: text or JSON, whose outer quotes are optional."""
+    errors = []
+    for data in (text,) if definition.key_type is str else (text, b'"%b"' % text):
+        try:
+            return definition.encode_key(definition.decode_key(data))
+        except (ValueError, msgspec.DecodeError) as error:  # noqa: PERF203
+            errors.append(error)
+    expected = getattr(definition.key_type, "__name__", definition.key_type)
+    shown = text.decode(errors="backslashreplace")
+    raise InvalidArgument(f"invalid key {shown!r} for {definition.name}: expected {expected} ({errors[0]})")

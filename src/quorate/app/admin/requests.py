@@ -1,0 +1,142 @@
+"""The requests that operators send to a worker. Pure.
+
+A request is the argument of a call to the method ``ADMIN``, which workers of Quorate 0.1 answer with Unsupported.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from quorate.app.indexes.requests import IndexRequest
+from quorate.app.state.store import Address, Kind, Listed, Row
+
+__all__ = [
+    "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "Release", "Request", "Scan", "Settle",
+    "Write", "WriteIf", "digest_of",
+]  # fmt: skip
+
+
+class Load(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.load`. Any worker answers this and the other reads."""
+
+    address: Address
+
+
+class Scan(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.scan`."""
+
+    address: Address
+    kind: Kind
+    start: bytes
+    end: bytes
+    limit: int
+
+
+class Keys(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.keys`."""
+
+    component: str
+    start: bytes
+    limit: int
+
+
+class Entries(msgspec.Struct, tag=True):
+    """See :meth:`StateStore.entries`."""
+
+    component: str
+    kind: Listed
+    of: Address | None
+    after: Row | None
+    limit: int
+
+
+class ParseKey(msgspec.Struct, tag=True):
+    """Return the stored form of a key that the operator typed."""
+
+    component: str
+    text: bytes
+
+
+class Measure(msgspec.Struct, tag=True):
+    """Return the worker's recent traffic, and keep measuring it for a while."""
+
+
+class Examine(msgspec.Struct, tag=True):
+    """Return the worker's health report. ``for_app`` adds data on the whole app, and is sent to only one worker."""
+
+    for_app: bool
+
+
+class Write(msgspec.Struct, tag=True):
+    """Replace the value of a key, or an item of one of its maps. A ``value`` of None deletes it.
+
+    Deleting with a ``map`` and without an ``item`` clears the map. Without a ``schema``, a value keeps the one it has.
+    """
+
+    address: Address
+    value: bytes | None
+    schema: int | None = None
+    map: str | None = None
+    item: str | None = None
+
+
+class WriteIf(Write, kw_only=True):
+    """Write only if the value or the item still has this :func:`digest_of`.
+
+    This is not a field of :class:`Write`, because a worker of Quorate 0.2 would ignore the field and write anyway.
+    """
+
+    digest: bytes
+
+
+def digest_of(value: bytes | msgspec.Raw | None) -> bytes:
+    """Return the digest of a stored value, which is empty if there is no value."""
+    return b"" if value is None else hashlib.blake2b(value, digest_size=16).digest()
+
+
+class Settle(msgspec.Struct, tag=True):
+    """Retry or drop a message of a sender, whether it waits or was set aside, and ``more`` of the same pair.
+
+    Returns how many were still there. Workers before Quorate 0.3 ignore ``more``, and return a bool.
+    """
+
+    address: Address
+    name: bytes
+    action: Literal["retry", "drop"]
+    more: tuple[bytes, ...] = ()
+    overtaken: tuple[bytes, ...] = ()
+    """The names of the messages that a retry runs out of order."""
+
+
+class Erase(msgspec.Struct, tag=True):
+    """Erase a key, as ``state.erase()`` does."""
+
+    address: Address
+
+
+class Release(msgspec.Struct, tag=True):
+    """Release receipts of a key that name no sender, and return how many; see ``admin/receipts.py``."""
+
+    address: Address
+    receipts: tuple[tuple[bytes, bytes, Address | None], ...]
+    """For each receipt: its pair, its value, and its sender if the sender still has messages of the pair."""
+
+
+Request: TypeAlias = (
+    Erase
+    | Release
+    | Load
+    | Scan
+    | Keys
+    | Entries
+    | ParseKey
+    | Measure
+    | Examine
+    | Write
+    | WriteIf
+    | Settle
+    | IndexRequest
+)

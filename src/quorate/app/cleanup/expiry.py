@@ -1,0 +1,231 @@
+"""Periodically visits the keys of this worker's slots, to erase expired keys and to tidy the others.
+
+A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
+one is due. A round adds nothing to a write, and also finds what earlier releases have left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import math
+import time
+from collections.abc import Iterable
+from typing import Final, final
+
+from quorate.app.cleanup.compaction import compact, may_be_compactable
+from quorate.app.core._core import slot_of
+from quorate.app.core.records.head import ERASED, Head, decode_head
+from quorate.app.model.clock import Alarm
+from quorate.app.model.definition import Definition
+from quorate.app.placement.table import NEWEST_FORMAT, Table
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState, SlotState, Storage
+from quorate.app.state.store import Address
+from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
+from quorate.errors import QuorateError, Unsupported
+
+__all__ = ["ExpiryScan"]
+
+FIRST_SECONDS: Final = 3600.0
+FIRST_EXPIRY_SECONDS: Final = 60.0
+"""How long after a worker's start the first round begins, without and with ``expire=``. Slots move until then."""
+COMPACT_SECONDS: Final = 86_400.0
+"""The pause between two rounds in a slot that is in use."""
+PAGE_KEYS: Final = 256
+VISITS_MAX: Final = 32
+"""How many keys of one component are visited at a time."""
+REST_FACTOR: Final = 4.0
+REST_SECONDS_MAX: Final = 1.0
+"""While the worker serves calls, a round pauses after each page for this multiple of the page's duration."""
+BUSY_SECONDS_MAX: Final = 5.0
+"""How long an expired key may take to end its running calls."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class ExpiryScan:
+    """The rounds of one worker. Daemons get no rounds, because they share one head."""
+
+    def __init__(self, host: Host, definitions: Iterable[Definition], storage: Storage, table: Table) -> None:
+        self._host = host
+        self._storage = storage
+        self._clock = storage.clock
+        self._table = table
+        self._definitions = [
+            definition
+            for definition in definitions
+            if definition.state == "store" and not definition.declaration.kind.startswith("daemon")
+        ]
+        self._alarms: dict[str, Alarm] = {}
+        self._visits: dict[SlotState, tuple[float, float]] = {}
+        """When the last round of each slot began, and when one of its keys needs the next."""
+        self._is_closed = False
+
+    async def start(self) -> None:
+        """Enable expiry if no older worker runs, and set the times of the first rounds."""
+        for definition in self._definitions:
+            seconds = FIRST_SECONDS
+            if definition.expire is not None:
+                await self._enable_expiry(definition)
+                seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
+            self._schedule(definition, seconds)
+
+    def close(self) -> None:
+        """Begin no more rounds."""
+        self._is_closed = True
+        for alarm in self._alarms.values():
+            alarm.cancel()
+
+    async def _enable_expiry(self, definition: Definition) -> None:
+        try:
+            await self._storage.require("expire=", NEWEST_FORMAT)
+        except QuorateError as error:
+            advice = "" if isinstance(error, Unsupported) else "; this is tried again"
+            definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
+
+    def _schedule(self, definition: Definition, seconds: float) -> None:
+        if not self._is_closed:
+            self._alarms[definition.name] = self._clock.call_later(seconds, functools.partial(self._begin, definition))
+
+    def _wake(self, definition: Definition, due: float) -> None:
+        self._alarms[definition.name].cancel()
+        self._schedule(definition, min(due - self._clock.now(), COMPACT_SECONDS))
+
+    def _begin(self, definition: Definition) -> None:
+        self._storage.resting.pop(definition.name, None)
+        self._host.courier.rounds += 1
+        self._host.environment.tasks.start(self._run(definition))
+
+    async def _run(self, definition: Definition) -> None:
+        expire = definition.expire
+        shortest = FIRST_SECONDS if expire is None else lateness(expire)
+        longest = COMPACT_SECONDS if expire is None else max(min(expire, LATENESS_SECONDS_MAX), shortest)
+        try:
+            await self._round(definition)
+        except Exception as error:  # a custom store may raise anything
+            _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
+            longest = shortest
+        finally:
+            self._host.courier.rounds -= 1
+        slots, now = self._slots(definition), self._clock.now()
+        due = max(min(map(self._due, slots), default=math.inf), now + shortest)
+        needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
+        if needs_rounds or not all(owned.state.is_compact for owned in slots):
+            self._schedule(definition, min(due - now, longest))
+        else:
+            self._storage.resting[definition.name] = functools.partial(self._wake, definition, due)
+            if due < math.inf:
+                self._schedule(definition, due - now)
+
+    def _slots(self, definition: Definition) -> list[OwnedSlot]:
+        return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]
+
+    def _due(self, owned: OwnedSlot) -> float:
+        began, due = self._visits.get(owned.state, (0.0, 0.0))
+        return (
+            due
+            if owned.state.is_compact
+            else min(due, began + min(owned.definition.expire or math.inf, COMPACT_SECONDS))
+        )
+
+    async def _round(self, definition: Definition) -> None:
+        storage, now, name = self._storage, self._clock.now(), definition.name
+        if definition.expire is not None:
+            await self._enable_expiry(definition)
+        owned_states = {owned.state for owned in self._host.owned.values()}
+        self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
+        due_slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
+        # A slot that cannot be taken stays due, and the agenda reports its error.
+        errors = await asyncio.gather(*(owned.state.take() for owned in due_slots), return_exceptions=True)
+        slots = {owned.slot_id[1]: owned for owned, error in zip(due_slots, errors, strict=True) if error is None}
+        dues = dict.fromkeys(slots.values(), math.inf)
+        for owned in dues:
+            owned.state.is_compact = not owned.state.has_open_commits()  # they may arrive behind this round
+            self._visits.pop(owned.state, None)  # so that a round that fails is repeated
+        limit, start = asyncio.Semaphore(VISITS_MAX), b""
+
+        async def visit(owned: OwnedSlot, key: bytes) -> None:
+            async with limit:
+                due = await self._visit(owned, key)
+            dues[owned] = min(dues[owned], due)
+
+        while slots and (keys := await storage.read(storage.store.keys(name, start, PAGE_KEYS))):
+            began, calls = time.monotonic(), self._count_calls()
+            owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
+            await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned is not None))
+            start = keys[-1] + b"\0"
+            if self._count_calls() != calls:
+                await asyncio.sleep(min((time.monotonic() - began) * REST_FACTOR, REST_SECONDS_MAX))
+        self._visits.update({owned.state: (now, due) for owned, due in dues.items()})
+        if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
+            await purge(self._clock.now())
+
+    def _count_calls(self) -> int:
+        return sum(outcomes.total for outcomes in self._host.environment.problems.outcomes.values())
+
+    # One key
+
+    async def _visit(self, owned: OwnedSlot, key: bytes) -> float:
+        """Return when the key needs the next visit, unless it is written meanwhile."""
+        storage, now = self._storage, self._clock.now()
+        if owned.closing:
+            return math.inf
+        try:
+            head = decode_head((await storage.read(storage.store.load(Address(*owned.slot_id, key))))[1])
+            if may_be_compactable(head, now) or self._expires_at(owned, head) <= now:
+                with contextlib.closing(owned.open(key)) as state:
+                    if not await compact(state):  # it is in use
+                        return min(now + COMPACT_SECONDS, self._expires_at(owned, head))
+                    await self._expire(owned, state)
+                    head = state.latest
+        except Exception as error:  # one damaged key must not block the others
+            if not owned.closing:
+                owned.definition.warn_once(
+                    f"cannot remove what has expired in {owned.describe(key)}: {error}", about="janitor"
+                )
+            return now + min(owned.definition.expire or math.inf, COMPACT_SECONDS) / 4
+        is_leftover = not (head.value or head.generations) and (head.incarnation or head.sent)
+        due = max(head.expires, now) + COMPACT_SECONDS if head.expires or is_leftover else math.inf
+        return min(due, self._expires_at(owned, head))
+
+    def _expires_at(self, owned: OwnedSlot, head: Head) -> float:
+        """Return when a key expires. A key without a recorded write time gets 0, so that it is visited now."""
+        expire = owned.definition.expire
+        if expire is None or not (head.value or head.generations):
+            return math.inf
+        return max(head.written_by, self._table.imported_at) + expire if head.written_by else 0.0
+
+    async def _expire(self, owned: OwnedSlot, state: KeyState) -> None:
+        async def erase() -> None:
+            if await self._may_expire(owned, state):  # again, because a call or on_deactivate() may have written
+                changes = Changes()
+                changes.erase(state.latest)
+                await state.submit(changes, merge=True).wait()
+
+        await state.load()
+        if not self._expires_at(owned, state.latest):
+            if self._storage.formats.is_newest:
+                await state.submit(Changes(written_by=self._clock.now()), merge=True).wait()
+        elif await self._may_expire(owned, state):
+            await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS_MAX)
+
+    async def _may_expire(self, owned: OwnedSlot, state: KeyState) -> bool:
+        await state.load()
+        head, submits, now, storage = state.latest, state.submits, self._clock.now(), self._storage
+        has_results = any(result.expires > now and result.incarnation != ERASED for result in head.results)
+        if not 0 < self._expires_at(owned, head) <= now or has_results or head.unsent or head.has_bundle or state.queue:
+            return False
+        address = state.address
+        if (
+            await storage.read(storage.store.entries(address.component, "reminder", address, None, 1))
+            or await state.scan("failed", b"", b"\xff", 1)
+            or await state.scan("result", b"", b"\xff", 1)
+        ):
+            return False
+        return state.is_loaded and state.submits == submits

@@ -1,0 +1,113 @@
+"""Deletes expired data: results, receipts, heads that hold nothing else, cleared maps and erased keys.
+
+Many sweeps of a key run at a time, and their commits are merged as those of pipelined calls are. So a key cannot leave
+rows behind faster than they are deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+from urllib.parse import unquote
+
+from quorate.app.cleanup.compaction import ANY_MAP, compact
+from quorate.app.cleanup.erasure import sweep_erased
+from quorate.app.delivery.receipts import SWEEP_RECEIPT, release
+from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
+from quorate.app.state.key import PAGE_ENTRIES, KeyState
+from quorate.app.state.runs import STEP_RESULT, hold_result
+from quorate.app.state.store import Entry, Kind
+from quorate.client.keys import prefix_end
+
+__all__ = ["sweep"]
+
+PAGES_MAX: Final = 8
+"""The maximum number of commits that the sweep of one map has in the queue of its key."""
+
+
+async def sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
+    """Handle a due entry of the kind "result", "sweep" or "bundle". Returns when it is due again, if at all."""
+    due = await _sweep(state, kind, name)
+    if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
+        await compact(state)
+    return due
+
+
+async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
+    if kind == "bundle":
+        await state.unbundle()
+        return None
+    entry, now = await state.get(kind, name), state.slot.storage.clock.now()
+    if entry is None or (entry.due or 0.0) > now:
+        return None if entry is None else entry.due
+    if kind == "result" and name.startswith(STEP_RESULT) and (due := await hold_result(state, name)):
+        return due
+    if kind == "sweep" and name.startswith(SWEEP_RECEIPT):
+        return await release(state, name.removeprefix(SWEEP_RECEIPT))
+    if kind == "sweep" and name == SWEEP_ERASED:
+        return None if await sweep_erased(state) else now
+    if kind == "sweep" and name != SWEEP_HEAD:
+        return None if await _sweep_map(state, name) else now
+    await state.load()
+    changes, head = Changes(Entry(kind, name, None)), state.latest
+    if kind == "result":
+        state.releases += 1
+    else:
+        changes.fields.update(
+            results=tuple(result for result in head.results if result.expires > now),
+            spilled_until=head.spilled_until if head.spilled_until > now else 0.0,
+            has_sweep=False,
+        )
+    await state.submit(changes, merge=True).wait()
+    return None
+
+
+async def _sweep_map(state: KeyState, generation: bytes) -> bool:
+    """Delete items of a cleared map, and return whether none is left. A page is read while the last one is deleted."""
+    limit = min(state.slot.storage.store.entries_max - 1, PAGE_ENTRIES)
+    commits: list[asyncio.Future[None]] = []
+    start, failures, is_empty = generation, state.failures, False
+    try:
+        while not is_empty and len(commits) < PAGES_MAX:
+            items = await state.scan("item", start, prefix_end(generation), limit)
+            await state.load()
+            if state.failures != failures:  # an earlier page may be left
+                return False
+            changes, is_empty = Changes(*(Entry("item", item.name, None) for item in items)), len(items) < limit
+            if is_empty:
+                changes.add(Entry("sweep", generation, None))
+            else:
+                start = items[-1].name + b"\0"
+            commits.append(state.submit(changes, merge=True).wait())
+    finally:
+        outcomes = await asyncio.gather(*commits, return_exceptions=True)
+    for outcome in outcomes:
+        if outcome is not None:
+            raise outcome
+    if is_empty and isinstance(state.address.slot, int):  # daemons share their maps, but not their sweeps
+        await _forget_map(state, generation.partition(b"/")[0] + b"/")
+    return is_empty
+
+
+async def _forget_map(state: KeyState, prefix: bytes) -> None:
+    """Remove the generation of a map from the head if nothing is left of the map, because every commit carries it."""
+    name, token = unquote(prefix[:-1].decode()), object()
+    await state.load()
+    unsaved = [batch.entries for batch in state.queue] + ([state.transaction.entries] if state.transaction else [])
+    if any(entry_name.startswith(prefix) for entries in unsaved for _, entry_name in entries):
+        return
+    unused = state.unused_maps = state.unused_maps or {}
+    unused[name], failures = token, state.failures
+    try:
+        for kind in ("item", "sweep"):
+            if await state.scan(kind, prefix, prefix_end(prefix), 1):
+                return
+    finally:
+        is_unused = unused.get(name) is token
+        if is_unused:
+            del unused[name]
+    generations = dict(state.latest.generations or {})
+    if is_unused and state.failures == failures and generations.pop(name, None) is not None:
+        changes = Changes(generations=generations or {ANY_MAP: state.latest.incarnation})
+        changes.may_use_reserve = True
+        await state.submit(changes, merge=True).wait()

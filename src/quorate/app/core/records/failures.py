@@ -1,0 +1,87 @@
+"""Errors as messages. The class of an error says whether the call happened, so it must be preserved."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate import errors
+from quorate.app.core.records.slots import Claim
+from quorate.app.core.records.wire import Failure
+from quorate.errors import CallFailed, Moved, QuorateError
+
+__all__ = ["ENCODING_ERRORS", "MovedTo", "decode_error", "encode_error"]
+
+TEXT_MAX: Final = 100_000
+ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+"""What encoding a value raises. Decoding raises ``msgspec.DecodeError``."""
+
+_CLASSES: Final[dict[str, type[QuorateError]]] = {
+    name: getattr(errors, name)
+    for name in (
+        "CallCycle", "ConfigError", "Indeterminate", "InvalidArgument", "LimitExceeded", "Moved", "Overloaded",
+        "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
+    )
+}  # fmt: skip
+"""The classes that callers of every version know."""
+_NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} | {
+    errors.AccessDenied: "Rejected",
+    errors.NotHappened: "Unreachable",  # the store is unavailable, and the caller tries again
+    QuorateError: "Indeterminate",
+}
+_OUTAGE_NAMES: Final = (
+    "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded", "RequestTimeout",
+    "Unreachable",
+)  # fmt: skip
+_OPERATOR_NAMES: Final = ("AccessDenied", "LimitExceeded", "Unsupported")
+"""An older worker does not say where an error began, so only its name can be used."""
+
+
+class MovedTo(Moved):
+    """Moved, with the claim of the next owner. Its session is not known."""
+
+    def __init__(self, text: str, claim: Claim) -> None:
+        super().__init__(text)
+        self.claim = claim
+
+
+def encode_error(id: int, error: QuorateError) -> Failure:
+    """Convert an error into a message."""
+    message = _sendable(str(error))
+    if isinstance(error, CallFailed):
+        cause = None if error.original is error else encode_error(0, error.original)
+        return Failure(
+            id,
+            "CallFailed",
+            message,
+            error.type,
+            _sendable(error.text),
+            declared=error._declared,
+            cause=cause,
+            has_run=error._has_run,
+            is_outage=error._is_outage,
+            is_prevented=error._is_prevented,
+        )
+    if isinstance(error, MovedTo):
+        return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
+    return Failure(id, next(_NAMES[cls] for cls in type(error).__mro__ if cls in _NAMES), message)
+
+
+def _sendable(text: str) -> str:
+    """Escape characters that UTF-8 cannot encode, such as those in the names of some files."""
+    return text[:TEXT_MAX].encode(errors="backslashreplace").decode()
+
+
+def decode_error(failure: Failure) -> QuorateError:
+    """Convert a message into the error that it stands for."""
+    if failure.worker:
+        return MovedTo(failure.message, Claim(failure.worker, 0, failure.epoch))
+    if failure.error in _CLASSES:
+        return _CLASSES[failure.error](failure.message)
+    error = CallFailed(failure.message, type=failure.raised, text=failure.text)
+    error._declared, error._has_run = failure.declared, failure.has_run
+    error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
+    error._is_outage, error._is_prevented = bool(failure.is_outage), failure.is_prevented
+    if failure.is_outage is None:
+        error._is_outage = error.original.type in _OUTAGE_NAMES
+        error._is_prevented = error._is_outage or error.original.type in _OPERATOR_NAMES
+    return error

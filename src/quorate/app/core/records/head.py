@@ -1,0 +1,106 @@
+"""The head of a key: its value, the results of recent idempotent calls, and counters for its entries. Pure.
+
+A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
+must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
+protects the later fields from Quorate 0.2. ``core/commits.pxi`` encodes heads.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.app.core.records.call_id import CallId
+from quorate.errors import CallFailed, InvalidArgument
+
+__all__ = ["EMPTY", "Head", "Result", "decode_head"]
+
+_FORMAT_2: Final = b"\x02"
+_FORMAT_3: Final = b"\x03"
+ERASED: Final = -1
+"""The incarnation of a result whose contents have been removed."""
+
+
+class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The result of an idempotent call; see :class:`CallId`. ``expires`` is in seconds since 1970."""
+
+    caller: str
+    number: int
+    expires: float
+    value: msgspec.Raw
+    lowest: int = 0
+    digest: bytes = b""
+    request_digest: bytes = b""
+    incarnation: int = 0
+
+    def without_contents(self) -> Result:
+        """Return the mark that keeps the call from running again, and nothing else."""
+        return Result(self.caller, self.number, self.expires, msgspec.Raw(b"\xc0"), self.lowest, incarnation=ERASED)
+
+    def replay(self, call_id: CallId, incarnation: int = 0) -> msgspec.Raw:
+        """Return the value for a repeated call.
+
+        Raises InvalidArgument if its arguments differ, and CallFailed if the key has been erased since.
+        """
+        if self.incarnation < incarnation:
+            text = "this call has taken effect before, and its result was erased with the key; it was not run again"
+            raise CallFailed(text, type="ResultErased", text=text)
+        stored, given = {self.digest, self.request_digest} - {b""}, {call_id.digest, call_id.request_digest} - {b""}
+        if stored and given and stored.isdisjoint(given):
+            raise InvalidArgument(
+                "this nested call was made before with other arguments: a repeated call must pass the same ones, so do "
+                "not derive them from the time or from random numbers, or use self.send()"
+                if "/" in call_id.caller
+                else "this idempotency_key was used before with other arguments: use a new key for a new request"
+            )
+        return self.value
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The head of a key. ``value`` is empty or has one item."""
+
+    schema: int
+    value: tuple[msgspec.Raw, ...]
+    results: tuple[Result, ...] = ()
+    has_sweep: bool = False
+    """Whether a sweep is scheduled for the time at which the results expire."""
+    has_bundle: bool = False
+    """Whether an entry holds changes of reminders that did not fit into one commit."""
+    spilled_until: float = 0.0
+    """The time until which results that did not fit into the head may exist as entries."""
+    generations: dict[str, int] | None = None
+    """The generation of each map, which grows when the map is cleared."""
+    sent: int = 0
+    """The sequence number of the last message."""
+    unsent: int = 0
+    """The number of messages in the outbox."""
+    incarnation: int = 0
+    """Grows with each erase. Results with a lower one, and items with a lower generation, are hidden."""
+    is_erasing: bool = False
+    """Whether the stored reminders and set-aside messages are those of an earlier incarnation. Implies has_bundle."""
+    series: int = 0
+    """A random number for the sequence numbers since ``sent`` was last 0; see ``pair_name``."""
+    written_by: float = 0.0
+    """An upper bound on the time of the last write, if the component has ``expire=``. 0 means unknown."""
+    indexed: tuple[bytes, ...] = ()
+    """The names of the key's index rows."""
+
+    def generation(self, map: str) -> int:
+        """Return the generation of a map's current items."""
+        return self.generations.get(map, self.incarnation) if self.generations else self.incarnation
+
+    @property
+    def expires(self) -> float:
+        """When the last result expires; 0 if there is none."""
+        return max([self.spilled_until, *(result.expires for result in self.results)])
+
+
+EMPTY: Final = Head(0, ())
+
+_decode: Final = msgspec.msgpack.Decoder(Head).decode
+
+
+def decode_head(data: bytes) -> Head:
+    """Return the head for its bytes. Raises ``msgspec.DecodeError``."""
+    return _decode(data[1:] if data[:1] in (_FORMAT_2, _FORMAT_3) else data) if data else EMPTY

@@ -1,0 +1,11 @@
+"""The context variables of running user code. ``model/context.py`` offers ``current`` with its type."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, Final
+
+__all__ = ["current", "current_headers"]
+
+current: Final[ContextVar[Any]] = ContextVar("quorate.app", default=None)
+current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)

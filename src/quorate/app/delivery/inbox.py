@@ -1,0 +1,124 @@
+"""A message as its receiver sees it: an idempotent call that is recognized by its sequence number."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Awaitable
+from typing import final
+
+import msgspec
+
+from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, TooLarge
+from quorate.app.core.records.messages import Receipt
+from quorate.app.delivery.poison import PoisonDetector, next_step, worker_lost
+from quorate.app.delivery.receipts import is_in_outbox, sweep_of
+from quorate.app.runtime.incoming import Incoming
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.store import Address
+from quorate.app.state.view import StateView
+from quorate.errors import CallFailed, Moved, QuorateError
+
+__all__ = ["IncomingMessage"]
+
+
+@final
+class IncomingMessage(BaseIncomingMessage, Incoming):
+    """A message from an outbox. Its result says whether it was skipped.
+
+    The messages of a pair take effect in order, so the last sequence number identifies all duplicates.
+    ``delivery/receipts.py`` has the rules for a pair whose receipt may have been released.
+    """
+
+    __slots__ = ()
+
+    limit: float
+    _poison: PoisonDetector
+
+    def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
+        if has_failed and self._poison.is_alive():  # the worker has survived the attempt
+            return self._remove_mark(key)
+        self._release_turn()
+        return None
+
+    async def _remove_mark(self, key: KeyState) -> None:
+        try:
+            with contextlib.suppress(QuorateError):
+                await self._mark(key, key.slot.epoch, 0)
+        finally:
+            self._release_turn()
+
+    def _release_turn(self) -> None:
+        if self._turn_holders:
+            self._turn_holders -= 1
+            if not self._turn_holders:
+                self._poison.leave()
+
+    def _before_answer(self, error: QuorateError | None) -> QuorateError | None:
+        """Return the error to send. A message that can never finish counts as failed, so it is set aside later."""
+        if isinstance(error, TooLarge):
+            error = CallFailed(str(error), type="TooLarge", text=str(error))
+        elif error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
+            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        if self.task is not None:  # code that ignores its interruption must not hold up other suspects
+            self._release_turn()
+        self._release_turn()
+        return error
+
+    async def _check_receipt(self, state: StateView) -> bool | None:
+        entry = await state.key.get("received", self._pair)
+        if entry is not None and entry.value is not None:
+            self._last = msgspec.msgpack.decode(entry.value, type=Receipt)
+        last = self._last
+        if self._sequence <= last.sequence:
+            return last.is_skipped and self._sequence == last.sequence
+        # A skipped predecessor does not count: its sender may still have to learn that it was skipped.
+        if self.extra.after and (last.sequence < self.extra.after or last.is_skipped):
+            raise Moved("the message before this one has not been handled")
+        if not last.sequence:
+            await self._check_current(state.key)
+        if self.extra.inherited and not self._is_skipped:
+            await self._prepare_trial(state.key)
+        return None
+
+    async def _check_current(self, key: KeyState) -> None:
+        """Raise Moved for a late copy from the sender's former owner, because its receipt may have been released."""
+        if self.extra.sender is None:
+            if key.slot.storage.formats.releases_receipts:
+                raise Moved("the message does not name its sender, so it may be a late copy; it was not run")
+        elif not await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
+            raise Moved("this is a late copy of a message that has left its outbox; it was not run again")
+
+    async def _prepare_trial(self, key: KeyState) -> None:
+        """Store a mark that identifies this attempt if it crashes the worker; see ``poison.py``."""
+        epoch = key.slot.epoch
+        step = next_step(self._last.epoch, self._last.suspect == self._sequence, epoch)
+        if step == "run":
+            return
+        self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
+        if step == "fail":
+            await self._mark(key, self._last.epoch, 0)
+            raise worker_lost(f"{key.shown}: {self.name}()")
+        if step == "run alone":
+            await self._poison.enter()
+            self._is_alone, self._turn_holders = True, 1 if self.is_answered else 2
+        await self._mark(key, epoch, self._sequence if step == "run alone" else 0)
+        self._set_deadline(self.limit)
+
+    def _set_deadline(self, seconds: float) -> None:
+        self.deadline = time.monotonic() + seconds
+        self._poison.deadlines.move(self, self.deadline)
+
+    async def _mark(self, key: KeyState, epoch: int, suspect: int) -> None:
+        await key.load()
+        changes = Changes()
+        self._add_receipt(key, changes, self._last.sequence, self._last.is_skipped, epoch, suspect)
+        changes.may_use_reserve = True
+        await key.submit(changes).wait()
+
+    def _add_sweep(self, key: KeyState, changes: Changes) -> None:
+        changes.add(sweep_of(key, self._pair))
+
+    async def _skip(self) -> None:
+        pass

@@ -1,0 +1,202 @@
+"""Delivers the messages that keys have stored with ``self.send()``.
+
+Consecutive messages from one key to another are sent as a batch, and each names the one before it, so the receiver
+keeps their order. A message is deleted after its receiver has committed it. A crash in between sends it again, and the
+receiver recognizes its sequence number.
+
+A message whose method keeps failing is set aside. An earlier attempt may still be in flight then, so the receiver is
+first told to skip the number. An operator can therefore retry the message without its taking effect twice.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.calling.caller import Caller
+from quorate.app.core._core import calls_of_messages
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.slots import Claim, Slot
+from quorate.app.core.records.wire import Call
+from quorate.app.delivery.work import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
+from quorate.app.model.definition import Definition, describe
+from quorate.app.model.retry import Retry, backoff
+from quorate.app.placement.table import FORMAT, Table
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.store import Address, Entry
+from quorate.app.stats.problems import Problems
+from quorate.client.keys import prefix_end
+from quorate.errors import (
+    CallFailed,
+    Indeterminate,
+    InvalidArgument,
+    Moved,
+    Overloaded,
+    QuorateError,
+    Unreachable,
+)
+
+__all__ = ["Outbox", "receiver_of"]
+
+RETRY: Final = Retry()
+"""The policy of a method that declares none."""
+BATCH_MESSAGES: Final = 64
+ERROR_MAX: Final = 500
+
+_decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
+_decode_is_skipped: Final = msgspec.msgpack.Decoder(bool).decode
+
+
+def receiver_of(entry: Entry) -> Address:
+    """Return the receiver of a stored message. Its slot is set only for a daemon; see :meth:`Outbox.locate`."""
+    message = _decode(entry.value or b"")
+    return Address(message.component, message.place, message.key)
+
+
+@final
+class Outbox:
+    """Sends the stored messages of this worker's keys."""
+
+    def __init__(self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems) -> None:
+        self._definitions = definitions
+        self._table = table
+        self._caller = caller
+        self._problems = problems
+        self._lost_at: dict[str, float] = {}
+        """When a worker of each component last vanished during a delivery."""
+
+    def locate(self, receiver: Address) -> Address:
+        """Return a receiver with its slot."""
+        if receiver.slot != "":
+            return receiver
+        definition = self._definitions.get(receiver.component)
+        return Address(receiver.component, 0 if definition is None else definition.slot_of(receiver.key), receiver.key)
+
+    def action(self, receiver: Address) -> str:
+        """Return the label of the messages to a receiver in ``quorate app status``."""
+        definition = self._definitions.get(receiver.component)
+        shown = receiver.component if definition is None else describe(definition, receiver.key, receiver.slot)
+        return f"send to {shown}"
+
+    async def route(self, chore: Chore, *, is_urgent: bool) -> Verdict:
+        """Look up a pair's receiver without loading its sender. ``is_urgent`` ignores the pause after a failure."""
+        storage = chore.owned.state.storage
+        sender = Address(*chore.owned.slot_id, chore.key)
+        entries = await storage.read(storage.store.scan(sender, "message", chore.name, prefix_end(chore.name), 1))
+        if not entries:
+            return Done()
+        if (due := entries[0].due or 0.0) > storage.clock.now() and not is_urgent:
+            return Later(due)
+        message = _decode(entries[0].value or b"")
+        receiver = self.locate(receiver_of(entries[0]))
+        owner = self._find_owner(receiver, message.method)
+        return owner if isinstance(owner, Absent) else Routed(receiver, message.failures > 0)
+
+    def _find_owner(self, receiver: Address, method: str) -> Claim | Absent:
+        component, slot = receiver.component, receiver.slot
+        definition, claim = self._definitions.get(component), self._table.claim(component, slot)
+        worker = None if claim is None else self._table.workers.get(claim.worker)
+        offer = None if worker is None else worker.offers.get(component)
+        if definition is None or method not in definition.methods:
+            reason = f"the sender's worker does not have {component}.{method}(): run a version of the app that has it"
+        elif claim is None or worker is None or (isinstance(slot, str) and slot not in (worker.name, worker.node)):
+            place = f" on {slot}" if isinstance(slot, str) else ""
+            reason = f"no worker hosts {component}{place}: start one, or drop the messages with `quorate app messages`"
+        elif worker.format < FORMAT:
+            reason = f"messages need Quorate 0.2 in all workers: upgrade or stop {worker.name}"
+        elif offer is None or method not in offer.methods:
+            reason = f"the worker {worker.name} does not have {component}.{method}(): upgrade or stop it"
+        else:
+            return claim
+        return Absent((component, slot), method, reason)
+
+    async def deliver(self, state: KeyState, chore: Chore, count: int, *, is_urgent: bool) -> Verdict:
+        """Deliver up to ``count`` messages of a pair. Raises if the sender's store fails."""
+        storage = state.slot.storage
+        count = min(count, BATCH_MESSAGES, storage.store.entries_max - 2)
+        entries = await state.scan("message", chore.name, prefix_end(chore.name), count + 1)
+        if not entries:
+            return Done()
+        now = storage.clock.now()
+        if (due := entries[0].due or 0.0) > now and not is_urgent:
+            return Later(due)
+        messages = [_decode(entry.value or b"") for entry in entries[:count]]
+        receiver = self.locate(Address(messages[0].component, messages[0].place, messages[0].key))
+        owner = self._find_owner(receiver, messages[0].method)
+        if isinstance(owner, Absent):
+            return owner
+        sender = (*chore.owned.slot_id, chore.key) if storage.formats.releases_receipts else None
+        calls = self._prepare(sender, receiver, owner, entries, messages, chore.owned.since, now)
+        try:
+            outcomes = await self._caller.send_once(owner, calls)
+        except QuorateError as error:
+            outcomes = [error]
+        changes = Changes()
+        verdict: Verdict = Done(len(outcomes) < len(entries))
+        for entry, message, outcome in zip(entries, messages, outcomes, strict=False):
+            if isinstance(outcome, QuorateError):
+                verdict = self._judge(state, changes, entry, message, outcome, owner)
+                break
+            changes.remove_message(entry.name)
+            if _decode_is_skipped(outcome):  # the receiver has skipped it, and refuses those behind it
+                changes.add(Entry("failed", entry.name, entry.value))
+                target = f"{message.component}.{message.method}"
+                self._problems.count("set aside", chore.owned.definition, state.shown, target, message.error)
+                verdict = Done(True)
+                await state.load()
+                while state.latest.is_erasing:  # the erase would delete this entry too
+                    await state.unbundle()
+                break
+        if changes:
+            await state.commit(changes)
+        return verdict
+
+    def _prepare(
+        self, sender: tuple[str, Slot, bytes] | None, receiver: Address, owner: Claim, entries: list[Entry],
+        messages: list[StoredMessage], since: float, now: float,
+    ) -> list[Call]:  # fmt: skip
+        """Return the calls for the leading messages that can be sent as one batch."""
+        definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
+        if not self._table.workers[owner.worker].orders_messages:
+            messages = messages[:1]
+        inherited_until = max(math.nextafter(since, -math.inf), lost_at)
+        calls = calls_of_messages(entries, messages, definition.methods, receiver.slot, sender, inherited_until, RETRY)
+        if definition.extensions.observers:
+            for message in messages[: len(calls)]:
+                definition.extensions.late("message", definition.name, now - message.sent_at)
+        return calls
+
+    def _judge(
+        self, state: KeyState, changes: Changes, entry: Entry, message: StoredMessage, error: QuorateError, owner: Claim
+    ) -> Verdict:
+        """Return the result of an attempt that ended with an error, and record a counted failure in ``changes``."""
+        storage = state.slot.storage
+        now = storage.clock.now()
+        if isinstance(error, Indeterminate) or (isinstance(error, Moved) and not changes):
+            self._lost_at[message.component] = now
+        if isinstance(error, CallFailed):
+            if not error._has_run or error._is_prevented:
+                return Prevented(error, None if error._has_run else owner)
+        elif not isinstance(error, InvalidArgument):
+            if changes:  # the receiver makes progress, and the message may only have arrived out of order
+                return Done(True)
+            return Prevented(
+                error, owner if isinstance(error, (Indeterminate, Moved, Overloaded, Unreachable)) else None
+            )
+        policy = self._definitions[message.component].methods[message.method].retry or RETRY
+        failures = message.failures + 1
+        retry_at = now if failures == policy.attempts else now + backoff(failures, policy.pause, policy.pause_max)
+        changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))
+        kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
+        return Failed(f"{message.method}(): {kind}: {text}", failures, retry_at)
+
+
+def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:
+    """Return a stored message with one more failure. The text of the error is left out if it does not fit."""
+    message = msgspec.structs.replace(message, failures=message.failures + 1, error=str(error)[:ERROR_MAX])
+    data = message.encode()
+    return data if len(data) <= bytes_max else msgspec.structs.replace(message, error="").encode()

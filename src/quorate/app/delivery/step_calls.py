@@ -1,0 +1,122 @@
+"""An idempotent call from the run of a workflow, as its receiver sees it.
+
+It waits for its turn as a message does, and keeps its result as a call with an ``idempotency_key=`` does;
+``state/runs.py`` decides for how long. A run that gives up on a call sends it once more with ``skip``. The receiver
+then returns the result if there is one, and otherwise records the skip in its place, so that no copy can run later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS
+from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.wire import Call, SendAnswer
+from quorate.app.delivery.poison import PoisonDetector, worker_lost
+from quorate.app.delivery.reminders import begin_trial
+from quorate.app.model.component import Component
+from quorate.app.model.functions import resolve
+from quorate.app.model.methods import Method
+from quorate.app.placement.table import Table
+from quorate.app.runtime.capacity import Line
+from quorate.app.runtime.incoming import Incoming
+from quorate.app.runtime.invocation import Refused
+from quorate.app.state.store import Entry
+from quorate.app.state.view import StateView
+from quorate.errors import CallFailed, InvalidArgument, Moved, QuorateError
+
+__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "STEP", "StepCall", "verdict_of"]
+
+STEP: Final = b"step"
+"""The ``message`` of such a call. ``sender`` is the run, and ``after`` the epoch of the run's owner."""
+SKIPPED: Final = 127
+ERASED: Final = 126
+DIFFERENT: Final = 125
+"""The MessagePack extension types of answers that are not results. A skip contains the reason that the run gave."""
+
+
+def _encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)))
+
+
+def verdict_of(answer: bytes) -> tuple[int, bytes]:
+    """Return the extension type and the contents of an answer. The type of a result is 0."""
+    if answer[0] in b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8":
+        value = msgspec.msgpack.decode(answer)
+        if isinstance(value, msgspec.msgpack.Ext) and value.code in (SKIPPED, ERASED, DIFFERENT):
+            return value.code, bytes(value.data)
+    return 0, answer
+
+
+@final
+class StepCall(Incoming):
+    """One attempt at a call from a run, or its skip."""
+
+    limit: float
+
+    def __init__(
+        self,
+        call: Call,
+        method: Method,
+        line: Line,
+        send: SendAnswer,
+        arrived_at: float,
+        poison: PoisonDetector,
+        table: Table,
+    ) -> None:
+        super().__init__(call, method, line, send, arrived_at)
+        self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
+        self.limit = method.timeout or MESSAGE_SECONDS
+        self.start_by = arrived_at + max(call.seconds - self.limit - ANSWER_SECONDS, call.seconds / 10)
+        self._poison = poison
+        self._table = table
+
+    async def _find_earlier(self, state: StateView) -> Any:
+        assert self.extra.sender is not None, "a run names itself"
+        claim = self._table.claim(*self.extra.sender[:2])
+        if claim is None or claim.epoch != self.extra.after:  # a later owner may have settled the call long ago
+            raise Moved("the run that made this call does not belong to its worker any more")
+        try:
+            return await resolve(super()._find_earlier(state))
+        except CallFailed:
+            return _encode_verdict(ERASED)
+        except InvalidArgument:
+            return _encode_verdict(DIFFERENT)
+
+    async def _run_method(self, component: Component[Any], state: StateView) -> Any:
+        if self.extra.skip:
+            return None
+        if not self.extra.inherited:
+            return await self._run_code(component, state)
+        async with contextlib.AsyncExitStack() as stack:
+            subject = Entry("result", fingerprint(self.id.caller).encode(), None, 0.0)
+            try:
+                verdict = await begin_trial(state.key, subject, self._poison, stack)
+            except QuorateError as error:
+                raise Refused(error) from None
+            if verdict is not None:
+                raise Refused(worker_lost(f"{state.key.shown}: {self.name}()"))
+            return await self._run_code(component, state)
+
+    async def _run_code(self, component: Component[Any], state: StateView) -> Any:
+        try:
+            return await super()._run_method(component, state)
+        except Exception as error:
+            exceptions = self.runtime.extensions.exceptions
+            if not exceptions.encode(error):
+                raise
+            # A declared error is an answer that the run handles, so it is not logged, unlike the error of a message.
+            raise Refused(exceptions.capture(error, f"{state.key.shown}: {self.name}()", has_caller=True)) from None
+
+    def _encode(self, result: Any) -> bytes:
+        return bytes(_encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`. A call that can never finish counts as failed, or its run would retry forever."""
+        if error is not None and self.is_started and self.deadline is not None and self.deadline <= time.monotonic():
+            error = CallFailed(str(error), type="TimeoutError", text=f"it took longer than {self.limit:g} s")
+        super().answer(result, error)

@@ -1,0 +1,1 @@
+"""Probes, backlog counts, the status of an app, metrics and traces."""

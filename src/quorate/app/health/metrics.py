@@ -1,0 +1,316 @@
+"""Statistics of workers, and their export to Prometheus.
+
+The event loop counts in plain lists, because the counters of prometheus-client take a lock for each update. A scrape
+reads copies of them from its own thread. No key is ever a label, so the number of series depends on the program alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import os
+import time
+import weakref
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple, final
+
+from quorate.app.health.monitor import HealthMonitor
+from quorate.app.health.status import STATUSES
+from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
+from quorate.app.runtime.host import Host
+from quorate.errors import ConfigError
+from quorate.node.metrics import MISSING
+
+__all__ = ["BUCKETS", "CallStatistics", "Histogram", "Source", "add_to_registry", "merge_processes", "share_metrics"]
+
+MULTIPROCESS: Final = "PROMETHEUS_MULTIPROC_DIR"
+SHARE_SECONDS: Final = 2.0
+"""How often a worker writes its metrics for the other processes, in the multiprocess mode."""
+SHARED_SECONDS_MAX: Final = 30.0
+"""A file older than this belongs to a dead worker."""
+
+BUCKETS: Final = (
+    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 600.0,
+)  # fmt: skip
+"""Upper bounds in seconds."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Histogram:
+    """A histogram of durations. ``counts`` has one entry per bucket, and a last one for longer durations."""
+
+    __slots__ = ("counts", "total")
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BUCKETS) + 1)
+        self.total = 0.0
+
+    def add(self, seconds: float) -> None:
+        """Count one duration."""
+        self.counts[bisect_left(BUCKETS, seconds)] += 1
+        self.total += seconds
+
+
+@final
+class CallStatistics(Observer):
+    """Counters and histograms for the workers of one app in this process."""
+
+    def __init__(self) -> None:
+        self.calls: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
+        """By component, method and outcome."""
+        self.commits: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
+        """By component and outcome."""
+        self.lateness: Final[dict[tuple[str, ...], Histogram]] = defaultdict(Histogram)
+        """By component and kind."""
+        self.events: Final[dict[tuple[str, ...], int]] = defaultdict(int)
+        """By component and event."""
+
+    def invoke(self, call: CallInfo) -> Finish:
+        """See :class:`Observer`."""
+        return partial(self._finish, call, perf_counter())
+
+    def _finish(self, call: CallInfo, started: float, error: BaseException | None) -> None:
+        outcome = "ok" if error is None else outcome_of(error)
+        self.calls[call.component, call.method, outcome].add(perf_counter() - started)
+
+    def commit(self, component: str) -> Finish:
+        """See :class:`Observer`."""
+        started = perf_counter()
+        return lambda error: self.commits[component, outcome_of(error)].add(perf_counter() - started)
+
+    def count(self, event: str, component: str) -> None:
+        """See :class:`Observer`."""
+        self.events[component, event.replace(" ", "_")] += 1
+
+    def late(self, kind: str, component: str, seconds: float) -> None:
+        """See :class:`Observer`."""
+        self.lateness[component, kind].add(seconds)
+
+
+class Source(NamedTuple):
+    """An app, and its workers in this process."""
+
+    app: str
+    version: str
+    statistics: CallStatistics
+    workers: Callable[[], list[HealthMonitor]]
+
+
+@final
+class Collector:
+    """The statistics of all apps in one registry of prometheus-client, which allows each name only once."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self.sources: Final[dict[str, Source]] = {}
+        self._folder = folder
+
+    def collect(self) -> Iterable[Any]:
+        """Return the metric families."""
+        sources = list(self.sources.values())
+        if self._folder is None:
+            return _collect(sources)
+        own = str(os.getpid())
+        texts = {own: _text(sources)}
+        for source in sources:
+            for process, text in _read_shared(self._folder / f"quorate-{source.app}"):
+                if process != own:
+                    texts[process] = texts.get(process, "") + text
+        return merge_processes(texts)
+
+
+_collectors: Final[weakref.WeakKeyDictionary[Any, Collector]] = weakref.WeakKeyDictionary()
+_shared: Final[dict[str, tuple[Path, Source]]] = {}
+"""The apps whose workers write their metrics to a folder, by name."""
+
+
+def add_to_registry(registry: Any, source: Source) -> None:
+    """Add the metrics of an app to a registry, or to the global one for None. Raises ConfigError."""
+    try:
+        from prometheus_client import REGISTRY
+    except ImportError:
+        raise ConfigError(MISSING) from None
+    folder = Path(os.environ[MULTIPROCESS]) if os.environ.get(MULTIPROCESS) else None
+    if folder is not None:
+        if registry is None:
+            _log.warning(
+                "%s is set, and a scrape in that mode does not read the global registry, so it lacks the metrics of "
+                "the app %s: pass the registry that has the MultiProcessCollector to enable_metrics()",
+                MULTIPROCESS, source.app,
+            )  # fmt: skip
+        if registry is None or registry is REGISTRY:
+            folder = None
+        else:
+            _shared[source.app] = folder / f"quorate-{source.app}", source
+    registry = REGISTRY if registry is None else registry
+    if registry not in _collectors:
+        registry.register(_collectors.setdefault(registry, Collector(folder)))
+    _collectors[registry].sources[source.app] = source
+
+
+def _collect(sources: list[Source]) -> list[Any]:
+    return [*_collect_statistics(sources), *_collect_health(sources)]
+
+
+def _collect_statistics(sources: list[Source]) -> Iterator[Any]:
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+
+    def family(cls: Any, name: str, text: str, *labels: str) -> Any:
+        return cls(f"quorate_app_{name}", text, labels=("app", "component", *labels))
+
+    calls = family(CounterMetricFamily, "calls", "Invocations that have ended.", "method", "outcome")
+    events = family(CounterMetricFamily, "events", "Activations, moves of slots, and lost work.", "event")
+    durations = family(HistogramMetricFamily, "call_seconds", "From start to answer.", "method", "outcome")
+    commits = family(HistogramMetricFamily, "commit_seconds", "Time until a write is durable.", "outcome")
+    lateness = family(HistogramMetricFamily, "lateness_seconds", "Delay of reminders, messages and jobs.", "kind")
+    gauges = (
+        family(GaugeMetricFamily, "slots", "Owned slots."),
+        family(GaugeMetricFamily, "activations", "Active keys."),
+        family(GaugeMetricFamily, "queued_calls", "Invocations that wait for their turn."),
+    )
+    for app, _, statistics, workers in sources:
+        for labels, histogram in statistics.calls.copy().items():
+            calls.add_metric((app, *labels), sum(histogram.counts))
+        for labels, number in statistics.events.copy().items():
+            events.add_metric((app, *labels), number)
+        _add_histograms(durations, app, statistics.calls)
+        _add_histograms(commits, app, statistics.commits)
+        _add_histograms(lateness, app, statistics.lateness)
+        slots, active, queued = _measure(monitor.host for monitor in workers())
+        for component in active:
+            for gauge, numbers in zip(gauges, (slots, active, queued), strict=True):
+                gauge.add_metric((app, component), numbers[component])
+    yield from (calls, durations, commits, lateness, events, *gauges)
+
+
+def _collect_health(sources: list[Source]) -> Iterator[Any]:
+    """Yield the health status and the measurements behind it. An unknown measurement has no series."""
+    from prometheus_client.core import GaugeMetricFamily
+
+    def gauge(name: str, text: str, *labels: str) -> Any:
+        return GaugeMetricFamily(f"quorate_app_{name}", text, labels=("app", *labels))
+
+    info = gauge("info", "The version of the program that this worker runs.", "version")
+    health = gauge("health", "1 for the present verdict, by what this worker knows.", "status")
+    reasons = gauge("health_reason", "1 for each reason why the app is not healthy.", "component", "reason")
+    store = gauge("store_up", "Whether the last probe of the store has succeeded.")
+    unowned = gauge("unowned_slots", "Slots of the whole app without an owner.", "component")
+    failing = gauge("failing_ratio", "The share of recent calls and activations that have failed.", "component")
+    backlog = gauge("backlog", "Stored work of the whole app, up to a limit.", "component", "kind")
+    ages = gauge("backlog_age_seconds", "The age of the oldest work in the backlog.", "component", "kind")
+    for app, version, _, workers in sources:
+        snapshots = [monitor.scrape() for monitor in workers()]
+        if not snapshots:
+            continue
+        # A process with several workers of one app reports the least healthy one.
+        snapshot = min(filter(None, snapshots), key=lambda one: STATUSES.index(one.verdict.status), default=None)
+        info.add_metric((app, version), 1)
+        for status in STATUSES:
+            is_present = status == ("unknown" if snapshot is None else snapshot.verdict.status)
+            health.add_metric((app, status.replace(" ", "_")), is_present)
+        if snapshot is None:
+            continue
+        for labels in sorted({(reason.component, reason.kind) for reason in snapshot.verdict.reasons}):
+            reasons.add_metric((app, *labels), 1)
+        if snapshot.report.is_store_up is not None:
+            store.add_metric((app,), snapshot.report.is_store_up)
+        for component, slots in snapshot.unowned.items():
+            unowned.add_metric((app, component), slots)
+        for component, calls in snapshot.report.calls.items():
+            failing.add_metric((app, component), calls.failed / (calls.total or 1))
+        for component, piles in (snapshot.verdict.backlog or {}).items():
+            for kind, pile in piles.piles().items():
+                backlog.add_metric((app, component, kind), pile.count)
+                ages.add_metric((app, component, kind), pile.age)
+    yield from (info, health, reasons, store, unowned, failing, backlog, ages)
+
+
+def _add_histograms(family: Any, app: str, histograms: dict[tuple[str, ...], Histogram]) -> None:
+    bounds = [*map(str, BUCKETS), "+Inf"]
+    for labels, histogram in histograms.copy().items():
+        buckets = zip(bounds, itertools.accumulate(histogram.counts), strict=True)
+        family.add_metric((app, *labels), list(buckets), histogram.total)
+
+
+def _measure(hosts: Iterable[Host]) -> tuple[Counter[str], Counter[str], Counter[str]]:
+    slots, active, queued = Counter[str](), Counter[str](), Counter[str]()
+    for host in hosts:
+        active.update(host.active)
+        for (component, _), owned in host.owned.copy().items():
+            slots[component] += 1
+            queued[component] += sum(len(activation.waiting) for activation in owned.activations.copy().values())
+    return slots, active, queued
+
+
+# Several processes
+
+
+def merge_processes(texts: Mapping[str, str]) -> list[Any]:
+    """Merge the metrics of several processes under the label ``process``. A sum would drop at each restart."""
+    from prometheus_client.parser import text_string_to_metric_families
+
+    families: dict[str, Any] = {}
+    for process, text in texts.items():
+        for family in text_string_to_metric_families(text):
+            samples, family.samples = family.samples, []
+            families.setdefault(family.name, family).samples += [
+                sample._replace(labels={**sample.labels, "process": process}) for sample in samples
+            ]
+    return list(families.values())
+
+
+async def share_metrics(app: str) -> None:
+    """In the multiprocess mode, keep this worker's metrics in a file for the process that is scraped. Never returns.
+
+    The files of prometheus-client cannot hold them: they would keep the last health status of a dead worker forever.
+    """
+    path, has_warned = None, False
+    try:
+        while True:
+            if app in _shared:
+                folder, source = _shared[app]
+                path = folder / str(os.getpid())
+                try:
+                    await asyncio.to_thread(_write_shared, path, source)
+                except OSError as error:
+                    if not has_warned:
+                        _log.warning("cannot write the metrics of this worker for other processes: %s", error)
+                    has_warned = True
+            await asyncio.sleep(SHARE_SECONDS)
+    finally:
+        if path is not None:
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+
+def _text(sources: list[Source]) -> str:
+    from prometheus_client import generate_latest
+
+    collector: Any = SimpleNamespace(collect=partial(_collect, sources))
+    return generate_latest(collector).decode()
+
+
+def _write_shared(path: Path, source: Source) -> None:
+    path.parent.mkdir(exist_ok=True)
+    draft = path.with_suffix(".new")
+    draft.write_text(_text([source]), encoding="utf-8")
+    draft.replace(path)
+
+
+def _read_shared(folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield the id and the metrics of each process, and delete the files of dead processes."""
+    for path in folder.glob("*"):
+        with contextlib.suppress(OSError):  # its worker has just stopped
+            if time.time() - path.stat().st_mtime > SHARED_SECONDS_MAX:
+                path.unlink()
+            elif path.name.isdecimal():
+                yield path.name, path.read_text(encoding="utf-8")

@@ -1,0 +1,222 @@
+"""Collects one worker's health data: it probes the store, and counts the backlog on request."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, Final, NamedTuple, final
+
+from quorate.app.health.backlog import BacklogCounter
+from quorate.app.health.status import Backlog, Health, Report, RunningCall, WorkCount, judge, unowned_slots
+from quorate.app.placement.history import History
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.host import Host
+from quorate.app.state.store import Address, StateStore
+from quorate.app.stats.problems import first_line
+from quorate.app.transport.waiting import wait_for
+from quorate.errors import QuorateError
+
+__all__ = ["RUNNING_MAX", "HealthMonitor", "Snapshot"]
+
+TICK_SECONDS: Final = 1.0
+PROBE_SECONDS: Final = 5.0
+"""The pause between two probes of the store, and the timeout of a probe, which is the default timeout of a call."""
+DOUBT_SECONDS: Final = 1.0
+"""While a probe has been running for longer than this, the state of the store is unknown."""
+FRESH_SECONDS: Final = 0.5
+"""A report for an operator repeats probes and counts that are older than this."""
+COUNT_SECONDS: Final = 15.0
+COUNT_SECONDS_MAX: Final = 120.0
+"""The shortest and the longest pause between two counts for the metrics."""
+SLOW_COUNT_SECONDS: Final = 0.1
+"""A report does not wait for a count that takes longer, if the last one is recent."""
+SCRAPED_SECONDS: Final = 600.0
+"""How long the worker keeps counting the backlog after a scrape, in preparation for the next one."""
+STALE_SECONDS: Final = 15.0
+"""A snapshot or count that should have been replaced this long ago is not used, as when the event loop is blocked."""
+RUNNING_MAX: Final = 10
+
+_log = logging.getLogger("quorate.app")
+
+
+class Snapshot(NamedTuple):
+    """The health status as one worker sees it, for the threads that serve metrics."""
+
+    taken_at: float
+    verdict: Health
+    report: Report
+    unowned: dict[str, int]
+
+
+@final
+class _Check:
+    """Runs a function in the background, never twice at a time."""
+
+    def __init__(self, host: Host, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self.ended_at = -math.inf
+        self._started_at = 0.0
+        self._tasks = host.environment.tasks
+        self._function = function
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def running_seconds(self) -> float:
+        """How long the current run has lasted."""
+        return 0.0 if self._task is None else time.monotonic() - self._started_at
+
+    def refresh(self, age_max: float) -> list[asyncio.Task[None]]:
+        """Start a run if the last one is older than this. Returns the running task, if there is one."""
+        if self._task is None and time.monotonic() - self.ended_at >= age_max:
+            self._task, self._started_at = self._tasks.start(self._run()), time.monotonic()
+        return [] if self._task is None else [self._task]
+
+    async def _run(self) -> None:
+        try:
+            await self._function()
+        finally:
+            self._task, self.ended_at = None, time.monotonic()
+
+    def cancel(self) -> None:
+        """End the running task, if there is one."""
+        if self._task is not None:
+            self._task.cancel()
+
+
+@final
+class HealthMonitor:
+    """One worker's view of the health of its app."""
+
+    def __init__(
+        self, host: Host, store: StateStore, watcher: TableWatcher,
+        count_stuck_runs: Callable[[], Awaitable[Mapping[str, WorkCount | str]]],
+    ) -> None:  # fmt: skip
+        self.host: Final = host
+        self._count_stuck_runs = count_stuck_runs
+        self._store = store
+        self._table = watcher.table
+        self._history = History(watcher)
+        self._counter = BacklogCounter(store, watcher.table, host.environment.runtime.clock)
+        self._probe, self._count = _Check(host, self._probe_store), _Check(host, self._count_backlog)
+        self._is_store_up: bool | None = None
+        self._store_error = self._backlog_error = ""
+        self._backlog: dict[str, Backlog] | None = None
+        self._count_seconds = 0.0
+        """How long the last count took. The pauses grow with it, so that counting stays a small part of the load."""
+        self._scraped_at = -math.inf
+        self._snapshot: Snapshot | None = None
+
+    async def run(self, name: str) -> None:
+        """Keep the health data of the worker with this name up to date. Never returns."""
+        try:
+            while True:
+                now = time.monotonic()
+                for outcomes in self.host.environment.problems.outcomes.values():
+                    outcomes.mark(now)
+                self._probe.refresh(PROBE_SECONDS if self._is_store_up else TICK_SECONDS)
+                # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
+                pause = max(100 * self._count_seconds * len(self._table.workers), COUNT_SECONDS)
+                pause = min(pause, COUNT_SECONDS_MAX)
+                if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
+                    self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
+                report = self._facts(backlog_age_max=pause + STALE_SECONDS)
+                self._snapshot = Snapshot(now, judge(self._table, {name: report}), report, unowned_slots(self._table))
+                await asyncio.sleep(TICK_SECONDS)
+        finally:
+            self._snapshot = None
+            self._probe.cancel()
+            self._count.cancel()
+
+    def scrape(self) -> Snapshot | None:
+        """Return the latest snapshot, or None if there is no recent one. Any thread may call this."""
+        now = self._scraped_at = time.monotonic()
+        snapshot = self._snapshot
+        return snapshot if snapshot is not None and now - snapshot.taken_at < STALE_SECONDS else None
+
+    async def report(self, until: float, *, for_app: bool) -> Report:
+        """Return a fresh report, or the latest data at ``until``. ``for_app`` adds the backlog and the events."""
+        tasks = self._probe.refresh(FRESH_SECONDS)
+        pause = min(max(30 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
+        if for_app:
+            counting = self._count.refresh(pause)
+            is_recent = self._backlog is not None and time.monotonic() - self._count.ended_at < 2 * pause
+            if not is_recent or self._count_seconds < SLOW_COUNT_SECONDS:
+                tasks += counting
+        if tasks:
+            await asyncio.wait(tasks, timeout=max(until - time.monotonic(), 0.0))
+        report = self._facts(backlog_age_max=pause + STALE_SECONDS if for_app else 0.0)
+        report.running, report.events = self._longest_running(), tuple(self._history.events) if for_app else ()
+        return report
+
+    def _facts(self, *, backlog_age_max: float) -> Report:
+        problems = self.host.environment.problems
+        is_doubtful = self._is_store_up and self._probe.running_seconds > DOUBT_SECONDS
+        return Report(
+            is_connected=self.host.is_alive(),
+            is_store_up=None if is_doubtful else self._is_store_up,
+            store_error=self._store_error,
+            calls={component: outcomes.recent() for component, outcomes in problems.outcomes.items()},
+            unhealthy=problems.unhealthy(),
+            unreachable=problems.unreachable(),
+            backlog=self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None,
+            backlog_error=self._backlog_error,
+        )
+
+    def _longest_running(self) -> tuple[RunningCall, ...]:
+        pairs = ((invocation, key) for key in self.host.activations() for invocation in key.running())
+        now = time.monotonic()
+        return tuple(
+            RunningCall(repr(key), invocation.name, now - invocation.started_at, len(key.waiting))
+            for invocation, key in heapq.nsmallest(RUNNING_MAX, pairs, key=lambda pair: pair[0].started_at)
+        )
+
+    async def _probe_store(self) -> None:
+        try:
+            error = await wait_for(self._read_twice(), PROBE_SECONDS)
+        except asyncio.TimeoutError:
+            error = f"the store has not answered for {PROBE_SECONDS:g} s"
+        if error and self._is_store_up is not False:
+            _log.warning("cannot use the store: %s", error)
+        elif not error and self._is_store_up is False:
+            _log.info("the store answers again")
+            self._count.ended_at = -math.inf
+        self._is_store_up, self._store_error = not error, error
+        if error:
+            self._backlog = None
+
+    async def _read_twice(self) -> str:
+        """Read a row that never exists, and return the error. It retries once, because a connection may be stale."""
+        error = ""
+        for component in [*self.host.active][:1] * 2:
+            try:
+                await self._store.get(Address(component, 0, b""), "failed", b"probe")
+                if (check_writable := getattr(self._store, "check_writable", None)) is not None:
+                    await check_writable()
+            except Exception as raised:  # a custom store may raise anything  # noqa: PERF203
+                error = _describe(raised)
+            else:
+                return ""
+        return error
+
+    async def _count_backlog(self) -> None:
+        start = time.monotonic()
+        try:
+            backlog = await self._counter.count()
+            stuck = await self._count_stuck_runs()
+            for component, piles in backlog.items():
+                piles.stuck = stuck.get(component)
+            self._backlog, self._backlog_error = backlog, ""
+        except Exception as error:
+            self._backlog, self._backlog_error = None, _describe(error)
+        else:
+            # The index of a new workflow is ready in a moment, and waiting for it does not count as the cost of
+            # counting.
+            is_whole = not any(isinstance(pile, str) for pile in stuck.values())
+            self._count_seconds = time.monotonic() - start if is_whole else self._count_seconds
+
+
+def _describe(error: Exception) -> str:
+    return first_line(str(error) if isinstance(error, QuorateError) else f"the store raised {error!r}", 400)

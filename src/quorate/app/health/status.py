@@ -1,0 +1,226 @@
+"""Decides whether an app is healthy: its calls succeed, and its stored work makes progress. Pure.
+
+``quorate app status``, the console and the metrics all call :func:`judge`. Its inputs describe the current state, not
+past events, so a restart hides nothing and an old failure raises no alarm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.app.placement.history import Event
+from quorate.app.placement.table import Table
+from quorate.app.stats.traffic import RecentCalls
+
+__all__ = [
+    "STATUSES",
+    "Backlog",
+    "Health",
+    "Reason",
+    "Report",
+    "RunningCall",
+    "WorkCount",
+    "judge",
+    "unowned_slots",
+]  # fmt: skip
+
+FAILING_SHARE: Final = 0.05
+FAILURES_MIN: Final = 3
+"""Fewer failures prove nothing, however few calls there are."""
+LATE_SECONDS: Final = 60.0
+"""A message or reminder that has waited longer than this counts as stalled."""
+
+STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
+"""Ordered from worst to best."""
+_STATUS_OF: Final = {
+    **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
+    **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
+    **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
+    "runs_stuck": "needs attention",
+    "unknown": "unknown",
+}
+
+
+class WorkCount(msgspec.Struct, omit_defaults=True):
+    """Stored work of one kind. If it ``is_partial``, its count and its age are lower bounds."""
+
+    count: int = 0
+    age: float = 0.0
+    """Seconds since the oldest was sent, was due, or was started."""
+    is_partial: bool = False
+
+
+class Backlog(msgspec.Struct):
+    """The messages that one component has sent and that wait or were set aside, and its overdue reminders."""
+
+    waiting: WorkCount
+    set_aside: WorkCount
+    overdue: WorkCount
+    stuck: WorkCount | str | None = None
+    """For a workflow: its stuck runs, or why they are not known."""
+
+    def piles(self) -> dict[str, WorkCount]:
+        """Return the piles that are known, by kind."""
+        return {kind: pile for kind, pile in msgspec.structs.asdict(self).items() if isinstance(pile, WorkCount)}
+
+
+class RunningCall(msgspec.Struct):
+    """An invocation whose code is running, and the number of those that wait for its key."""
+
+    subject: str
+    method: str
+    seconds: float
+    waiting: int
+
+
+class Report(msgspec.Struct, omit_defaults=True):
+    """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
+
+    is_connected: bool = True
+    """Whether the worker's session is certainly alive. Otherwise it serves no call."""
+    is_store_up: bool | None = None
+    store_error: str = ""
+    calls: dict[str, RecentCalls] = {}
+    unhealthy: dict[str, str] = {}
+    """By component: a key whose ``health()`` raises, with the error."""
+    unreachable: tuple[str, ...] = ()
+    """The workers that this one cannot reach."""
+    backlog: dict[str, Backlog] | None = None
+    """The backlog of the whole app, by component, if this worker has counted it."""
+    backlog_error: str = ""
+    running: tuple[RunningCall, ...] = ()
+    events: tuple[Event, ...] = ()
+
+
+class Reason(NamedTuple):
+    """Why an app is not healthy. ``kind`` is stable, and ``text`` is for people."""
+
+    kind: str
+    component: str
+    text: str
+
+    @property
+    def status(self) -> str:
+        """The status of an app for which this is the only reason."""
+        return _STATUS_OF[self.kind]
+
+
+class Health(NamedTuple):
+    """One of ``STATUSES``, its reasons with the worst first, and the backlog on which it is based."""
+
+    status: str
+    reasons: list[Reason]
+    backlog: dict[str, Backlog] | None
+
+
+def judge(table: Table, reports: Mapping[str, Report | str]) -> Health:
+    """Return the verdict on an app. ``reports`` has the report of each worker, or the reason why there is none."""
+    reasons = [
+        Reason("no_owner", component, f"{component} has {_count(slots, 'slot')} without an owner")
+        for component, slots in unowned_slots(table).items()
+        if slots
+    ]
+    if not table.workers:
+        reasons.append(Reason("no_worker", "", "no worker runs; start one with `quorate app run MODULE:APP`"))
+    known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
+    reasons += _judge_store(known)
+    reasons += _judge_workers(known)
+    for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
+        reasons.append(Reason("unknown", "", f"no report from {names}: {text}"))
+    backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
+    if backlog is not None:
+        reasons += _judge_backlog(backlog)
+    elif known and all(report.is_store_up is not False for report in known.values()):
+        error = max(report.backlog_error for report in known.values())
+        reasons.append(Reason("unknown", "", f"the backlog is unknown: {error or 'it has not been counted yet'}"))
+    reasons.sort(key=lambda reason: STATUSES.index(reason.status))
+    return Health(reasons[0].status if reasons else "healthy", reasons, backlog)
+
+
+def unowned_slots(table: Table) -> dict[str, int]:
+    """Return the number of slots without an owner, by component. A daemon has a slot only where it runs."""
+    return {
+        component: max(declaration.slots - len(table.claims.get(component, ())), 0)
+        for component, declaration in sorted(table.declarations.items())
+        if not declaration.kind.startswith("daemon")
+    }
+
+
+def _judge_store(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    errors = {name: report.store_error for name, report in reports.items() if report.is_store_up is False}
+    for error, names in _group(errors).items():
+        yield Reason("store_down", "", f"{error} (seen by {names})")
+    if waiting := [name for name, report in reports.items() if report.is_store_up is None]:
+        yield Reason("unknown", "", f"the store has not answered the probe of {_list(waiting)} yet")
+
+
+def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    failing: dict[str, dict[str, RecentCalls]] = {}
+    for name, report in reports.items():
+        if not report.is_connected:
+            yield Reason("cut_off", "", f"the worker {name} has lost contact with the cluster; see `quorate status`")
+        for other in report.unreachable:
+            yield Reason("unreachable", "", f"the worker {name} cannot reach the address of {other}")
+        for component, error in report.unhealthy.items():
+            yield Reason("keys_unhealthy", component, error)
+        # Each worker is judged alone: the others must not hide a broken one, and its metrics know only its own calls.
+        for component, calls in report.calls.items():
+            if calls.failed >= FAILURES_MIN and calls.failed > FAILING_SHARE * calls.total:
+                failing.setdefault(component, {})[name] = calls
+    for component, by_worker in sorted(failing.items()):
+        share = sum(calls.failed for calls in by_worker.values()) / sum(calls.total for calls in by_worker.values())
+        error = next(iter(by_worker.values())).error
+        yield Reason(
+            "calls_failing",
+            component,
+            f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}",
+        )
+
+
+def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
+    for component, piles in sorted(backlog.items()):
+        # Among messages that are too many to count, any may be an old one.
+        if piles.waiting.age > LATE_SECONDS or piles.waiting.is_partial:
+            yield Reason("messages_waiting", component, _describe(component, piles.waiting, "waiting message"))
+        if piles.set_aside.count:
+            yield Reason("messages_set_aside", component, _describe(component, piles.set_aside, "set-aside message"))
+        if piles.overdue.age > LATE_SECONDS:
+            yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
+        if isinstance(piles.stuck, str):
+            yield Reason("unknown", component, f"the stuck runs of {component} are unknown: {piles.stuck}")
+        elif piles.stuck is not None and piles.stuck.count:
+            text = f"{component} has {_count(piles.stuck.count, 'stuck run')}; see `quorate app runs list`"
+            yield Reason("runs_stuck", component, text)
+
+
+def _describe(component: str, pile: WorkCount, noun: str) -> str:
+    """
+    >>> _describe("Cart", WorkCount(5000, 200.0, True), "waiting message")
+    'Cart has at least 5,000 waiting messages, the oldest for at least 3 min'
+    """
+    least = "at least " * pile.is_partial
+    age = f"{pile.age:.0f} s" if pile.age < 120 else f"{pile.age // 60:,.0f} min"
+    return f"{component} has {least}{_count(pile.count, noun)}, {'the oldest ' * (pile.count > 1)}for {least}{age}"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def _group(texts: Mapping[str, str]) -> dict[str, str]:
+    """Return each text once, with the workers that have it."""
+    names: dict[str, list[str]] = {}
+    for name, text in sorted(texts.items()):
+        names.setdefault(text, []).append(name)
+    return {text: _list(group) for text, group in names.items()}
+
+
+def _list(names: list[str]) -> str:
+    """
+    >>> _list(["a", "b"]), _list(["a", "b", "c", "d", "e"])
+    ('a, b', 'a, b, c and 2 more')
+    """
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

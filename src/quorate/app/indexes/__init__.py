@@ -1,0 +1,1 @@
+"""Builds the indexes of components, and answers queries."""

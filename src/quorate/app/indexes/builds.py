@@ -1,0 +1,128 @@
+"""The record of a component's indexes, which is the row ``live/indexes/<component>``, and the decisions about it.
+
+An index is complete if each key has been visited since all workers began to write its rows. One scan of the keys builds
+all new indexes of a component, and removes the rows of those that no worker declares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.placement.table import Table
+from quorate.app.stores.reserve import commit_with_reserve
+from quorate.errors import Unsupported
+
+__all__ = ["INDEXES", "Build", "Builds", "Misfit", "lacking", "plan", "read_all", "read_builds", "write_builds"]
+
+INDEXES: Final = "live/indexes/"
+MISFITS_MAX: Final = 10
+
+
+class Misfit(msgspec.Struct, frozen=True):
+    """A key whose value makes an index's function fail. ``shown`` names it in messages."""
+
+    key: bytes
+    shown: str
+    error: str
+
+
+class Build(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of one index. It is waiting while only some workers declare it."""
+
+    version: int
+    state: Literal["waiting", "building", "complete", "removing"]
+    id: str = ""
+    """The id of the scan that builds or has built the index. It also serves as the seal."""
+    misfits: tuple[Misfit, ...] = ()
+    more_misfits: int = 0
+
+    def with_misfits(self, misfits: Sequence[Misfit]) -> Build:
+        """Return the build with these misfits added. It keeps the first few, and counts the rest."""
+        both = (*self.misfits, *misfits)
+        return replace(self, misfits=both[:MISFITS_MAX], more_misfits=self.more_misfits + len(both[MISFITS_MAX:]))
+
+
+class Builds(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The indexes of a component that may have rows."""
+
+    generation: int
+    """The generation of the app's store. After an import or a migration, nothing is known about the rows."""
+    indexes: dict[str, Build] = {}
+    scan: str = ""
+    next: bytes | None = None
+    """The key at which the scan continues, or None if there is no scan."""
+    keys: int = 0
+    """How many keys the scan has visited."""
+
+    def select(self, state: str) -> dict[str, Build]:
+        """Return the indexes that are in a state."""
+        return {name: build for name, build in self.indexes.items() if build.state == state}
+
+    def without(self, names: Sequence[str]) -> Builds:
+        """Return the record in which these indexes are neither complete nor being built."""
+        broken = {name: Build(self.indexes[name].version, "waiting") for name in names}
+        return replace(self, indexes=self.indexes | broken)
+
+
+def plan(builds: Builds, offers: Sequence[Mapping[str, int]], scan: str) -> Builds:
+    """Return the record for the indexes that the workers offer. ``scan`` is the id of a new scan, if one is needed."""
+    common = {name: version for name, version in offers[0].items() if all(o.get(name) == version for o in offers)}
+    indexes, needs_scan = dict(builds.indexes), False
+    for name, version in common.items():
+        build = indexes.get(name)
+        if build is None or build.version != version or build.state in ("waiting", "removing"):
+            indexes[name], needs_scan = Build(version, "building"), True
+    for name, build in builds.indexes.items():
+        if name in common:
+            continue
+        if any(name in offer for offer in offers):
+            indexes[name] = Build(build.version, "waiting")
+        elif build.state != "removing":
+            indexes[name], needs_scan = Build(build.version, "removing"), True
+    if not needs_scan:
+        return replace(builds, indexes=indexes)
+    for name, build in indexes.items():
+        if build.state == "building":
+            indexes[name] = Build(build.version, "building", scan)
+    return Builds(builds.generation, indexes, scan, b"")
+
+
+def lacking(table: Table, component: str, index: str, version: int) -> list[str]:
+    """Return the workers of a component that do not declare this version of an index."""
+    offers = {name: worker.offers.get(component) for name, worker in table.workers.items()}
+    return sorted(name for name, offer in offers.items() if offer is not None and offer.indexes.get(index) != version)
+
+
+async def read_builds(client: Client, component: str) -> tuple[Builds | None, int]:
+    """Return the record of a component and its revision, or None and 0."""
+    row = await client.get(INDEXES + component)
+    return (None, 0) if row is None else (_decode(component, row.value), row.mod_revision)
+
+
+async def read_all(client: Client) -> dict[str, tuple[Builds, int]]:
+    """Return the records of all components with their revisions."""
+    rows = {row.key.decode().removeprefix(INDEXES): row for row in await client.range(prefix=INDEXES)}
+    return {component: (_decode(component, row.value), row.mod_revision) for component, row in rows.items()}
+
+
+async def write_builds(client: Client, component: str, builds: Builds, revision: int) -> bool:
+    """Replace a record unless it has changed, and return whether it was replaced. An empty one is deleted."""
+    key = INDEXES + component
+    write = op.put(key, msgspec.json.encode(builds)) if builds.indexes else op.delete(key)
+    return bool(await commit_with_reserve(client.transaction().when(op.mod_revision(key) == revision).then(write)))
+
+
+def _decode(component: str, data: bytes) -> Builds:
+    try:
+        return msgspec.json.decode(data, type=Builds)
+    except msgspec.DecodeError as error:
+        raise Unsupported(
+            f"the record of the indexes of {component} cannot be read: {error}; upgrade Quorate, or delete the app's "
+            f"key {INDEXES}{component} to build them again"
+        ) from None

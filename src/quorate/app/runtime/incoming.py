@@ -1,0 +1,158 @@
+"""Incoming calls, reads, casts and streams as invocations. They extend ``core/invocation.pxi``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, final
+
+import msgspec
+
+from quorate.app.core._core import TooLarge
+from quorate.app.core.records.failures import encode_error
+from quorate.app.core.records.wire import CREDITS, Call, End, Reply, SendAnswer
+from quorate.app.model.component import Component
+from quorate.app.model.functions import resolve
+from quorate.app.model.methods import Method
+from quorate.app.runtime.capacity import Line
+from quorate.app.runtime.invocation import Invocation, Refused
+from quorate.app.state.view import StateView
+from quorate.errors import (
+    CallFailed,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    QuorateError,
+    RequestTimeout,
+    Unsupported,
+)
+
+__all__ = ["Cast", "Incoming", "Stream"]
+
+
+class Incoming(Invocation):
+    """A call or a read, and the base class of the others."""
+
+    __slots__ = ()
+
+    method: Method
+
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        self._accept(call, method, line, send, arrived_at)
+
+    def _start_method(self, component: Component[Any], arguments: tuple[Any, ...]) -> Awaitable[Any]:
+        return self.around(functools.partial(self.method.start, component, arguments))
+
+    async def _run_middleware(self, component: Component[Any], state: StateView) -> Any:
+        """Once the method has raised after a write, middleware can neither repeat it nor have its writes committed."""
+        arguments = self._arguments()
+        failure: BaseException | None = None
+
+        async def proceed() -> Any:
+            nonlocal failure
+            if failure is not None:
+                raise failure
+            writes = state.attempted_writes
+            try:
+                return await self.method.start(component, arguments)
+            except BaseException as error:
+                if state.attempted_writes > writes:
+                    failure = error
+                raise
+
+        result = await self.around(proceed)
+        if failure is not None:
+            raise failure
+        return result
+
+    def _arguments(self) -> tuple[Any, ...]:
+        try:
+            arguments = self.method.receive_arguments(self.call.arguments, self.call.signature)
+        except (InvalidArgument, Unsupported) as error:
+            raise Refused(error) from None
+        self.is_started = True
+        return arguments
+
+    def _answer_error(self, error: QuorateError) -> None:
+        if self.is_transaction and isinstance(error, LimitExceeded):  # as for a refused write in a plain call
+            is_full = not isinstance(error, TooLarge)
+            error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
+            error._is_prevented = is_full
+        if self.has_called and not isinstance(error, (CallFailed, Indeterminate)):
+            error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
+        is_open = self.open_calls > 0 or self.task is not None
+        self.send(msgspec.structs.replace(encode_error(self.call.id, error), is_open=is_open))
+
+    def abandon(self) -> None:
+        """Handle a caller that has stopped waiting. A started call continues; a read or a stream is canceled."""
+        self.start_by = 0.0
+        if self.task is not None and (self.is_read or self.is_stream) and not self.is_answered:
+            self.task.cancel()
+            self.fail(RequestTimeout(f"the caller of {self.method.shown} does not wait any more"))
+
+
+@final
+class Cast(Incoming):
+    """A call without a caller. ``not_run`` is called with the reason if it does not start here."""
+
+    def __init__(
+        self, call: Call, method: Method, line: Line, not_run: Callable[[Call, QuorateError], None], arrived_at: float
+    ) -> None:
+        super().__init__(call, method, line, lambda message: None, arrived_at)
+        self.start_by, self.timeout, self.is_transaction, self.call_id = math.inf, 0.0, False, None
+        self.limit = call.seconds if self.limit is None else self.limit  # the caller's version may declare a cast
+        self._not_run = not_run
+
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """See :class:`Invocation`. An awaitable result is awaited here, because a cast has no caller to notice it."""
+        return resolve(Incoming.run(self, component, state))
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        if error is not None and not self.is_started:
+            self._not_run(self.call, error)
+
+
+@final
+class Stream(Incoming):
+    """Sends as many values as the caller has asked for."""
+
+    def __init__(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> None:
+        super().__init__(call, method, line, send, arrived_at)
+        self.is_stream, self.is_transaction = True, False
+        self._credits = CREDITS
+        self._room: asyncio.Future[None] | None = None
+
+    def run(self, component: Component[Any], state: StateView) -> Awaitable[Any]:
+        """See :class:`Invocation`."""
+        arguments = self._arguments()
+        return self.around(lambda: self._send_values(self.method.start(component, arguments), state))
+
+    async def _send_values(self, values: Any, state: StateView) -> None:
+        try:
+            async with contextlib.aclosing(values):
+                async for value in values:
+                    data = self.seal(value)
+                    await state.wait_until_durable()  # the value may come from an attribute that a call has just set
+                    while self._credits <= 0:
+                        self._room = asyncio.Future()
+                        await self._room
+                    self._credits -= 1
+                    self.send(Reply(self.call.id, data))
+        except QuorateError as error:
+            if state.refusal is None:
+                raise
+            raise Refused(Indeterminate(str(error))) from None  # a write that it has waited for was dropped
+
+    def add_credit(self, values: int) -> None:
+        """Allow the stream to send this many more values."""
+        self._credits = min(self._credits + values, CREDITS)
+        if self._room is not None and not self._room.done():
+            self._room.set_result(None)
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        self.send(End(self.call.id) if error is None else encode_error(self.call.id, error))

@@ -1,0 +1,96 @@
+"""The tasks of a worker, each with clean context variables. ``core/tasks.pxi`` starts those of invocations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Coroutine, Generator
+from operator import attrgetter
+from typing import Any, Final, final
+
+from quorate.app.core._core import Starter
+from quorate.app.core.variables import current_headers
+from quorate.app.model.context import current
+
+__all__ = ["Tasks"]
+
+
+@final
+class _WithoutExit(Coroutine[Any, Any, Any]):
+    """Wraps the coroutine of a user's task, because asyncio would let a SystemExit end the event loop.
+
+    This is a class because an ``async def`` that is cancelled before it starts could not pass the cancellation on.
+    """
+
+    def __init__(self, coroutine: Any) -> None:
+        self.coroutine = coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._step(self.coroutine.send, value)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        return self._step(self.coroutine.throw, error)
+
+    def _step(self, method: Any, argument: Any) -> Any:
+        try:
+            return method(argument)
+        except SystemExit as error:
+            raise RuntimeError(f"a task raised {error!r}, which does not end a worker") from error
+
+    def close(self) -> None:
+        self.coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        raise TypeError("only its task runs this coroutine")
+
+    # Debuggers and AnyIO inspect the coroutine of a task. __getattr__ would slow down all other attributes.
+    cr_await = property(attrgetter("coroutine.cr_await"))
+    cr_code = property(attrgetter("coroutine.cr_code"))
+    cr_frame = property(attrgetter("coroutine.cr_frame"))
+    cr_running = property(attrgetter("coroutine.cr_running"))
+    cr_suspended = property(attrgetter("coroutine.cr_suspended"))
+
+
+@final
+class _TaskFactory:
+    """Wraps the tasks that invocations create, and leaves all others to the loop's former factory."""
+
+    def __init__(self, former: Any) -> None:
+        self._former = former
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        if current.get() is not None and asyncio.iscoroutine(coroutine):
+            coroutine = _WithoutExit(coroutine)
+        if self._former is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self._former(loop, coroutine, **options)
+
+
+@final
+class Tasks:
+    """The tasks of one worker."""
+
+    def __init__(self) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        if not isinstance(self.loop.get_task_factory(), _TaskFactory):
+            self.loop.set_task_factory(_TaskFactory(self.loop.get_task_factory()))
+        self._context = contextvars.copy_context()
+        self._context.run(current.set, None)
+        self._context.run(current_headers.set, None)
+        self.starter: Final = Starter(self.loop, self._context)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the background, until it ends or the worker stops."""
+        task: asyncio.Task[None] = self._context.copy().run(asyncio.Task, coroutine, loop=self.loop)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Cancel the background tasks, and give them a moment to end."""
+        tasks = [*self._tasks, *([] if self.starter.task is None else [self.starter.task])]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks, timeout=1.0)

@@ -1,0 +1,1 @@
+"""Counters and recent errors, which the folders above write and ``health/`` reads."""

@@ -1,0 +1,219 @@
+"""The current failures in this worker, for ``quorate app status``.
+
+A worker that has problems keeps them in one row of the store, which belongs to its session::
+
+    problems/<worker>
+
+The row is not a part of the table, because every process of the app follows the table. A worker without problems writes
+nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, TypeAlias, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.core.records.slots import SlotId
+from quorate.app.model.definition import Definition
+from quorate.app.stats.traffic import Outcomes
+from quorate.app.transport.waiting import wait_for
+from quorate.errors import CallFailed, Moved, QuorateError
+
+__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "first_line", "read_problems"]
+
+PROBLEMS: Final = "problems/"
+UNREACHABLE: Final = "ping"
+"""The action of a problem without a component, whose subject is a worker."""
+COUNTED_SECONDS: Final = 3600.0
+"""How long a count is shown after its last event."""
+KEPT_MAX: Final = 20
+"""How many problems of one component a worker shows: the latest ones."""
+ERROR_MAX: Final = 200
+"""Longest text of an error, in characters."""
+WRITE_SECONDS: Final = 2.0
+"""Shortest time between two writes. A singleton that always fails is activated every second."""
+
+_log = logging.getLogger("quorate.app")
+
+
+class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Something that has failed and has not succeeded since. Times are in seconds since 1970."""
+
+    component: str
+    subject: str
+    """The component with its key. The jobs of an app are the keys of a component ``jobs``."""
+    action: str
+    """The failing action: a method of the component, or the run of a job."""
+    error: str
+    failures: int
+    failed_at: float
+    retry_at: float | None = None
+    """None for an activation: the next call starts it, or a singleton or daemon is activated again after a second."""
+
+
+class ProblemSlot(Protocol):
+    """An owned slot, as far as its problems depend on it."""
+
+    slot_id: SlotId
+    definition: Definition
+    closing: bool
+
+    def describe(self, key: bytes) -> str: ...
+
+
+ProblemId: TypeAlias = tuple[SlotId, bytes, str]
+"""The slot, the key and the action."""
+
+
+@final
+class Problems:
+    """The problems of this worker."""
+
+    def __init__(self) -> None:
+        self.outcomes: Final[dict[str, Outcomes]] = defaultdict(Outcomes)
+        """The outcomes of calls, by component."""
+        self._counts: dict[tuple[str, str], Problem] = {}
+        self._unreachable: list[Problem] = []
+        self._problems: dict[str, dict[ProblemId, Problem]] = {}
+        """The problems by component, oldest first."""
+        self._changed = asyncio.Event()
+
+    def add(
+        self,
+        owned: ProblemSlot,
+        key: bytes,
+        action: str,
+        error: str | QuorateError,
+        *,
+        failures: int = 0,
+        failed_at: float | None = None,
+        retry_at: float | None = None,
+    ) -> None:
+        """Add or update a problem of a slot that this worker owns.
+
+        By default, the time of the failure is now, and the count of failures grows by one.
+        """
+        if owned.closing or isinstance(error, Moved):
+            return  # the next owner or activation continues the work
+        if isinstance(error, QuorateError):
+            kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
+            error = f"{kind}: {text}"
+        component = owned.slot_id[0]
+        problems = self._problems.setdefault(component, {})
+        id = (owned.slot_id, key, action)
+        previous = problems.pop(id, None)
+        if not failures:
+            failures = 1 if previous is None else previous.failures + 1
+        failed_at = time.time() if failed_at is None else failed_at
+        subject = owned.describe(key)
+        problem = problems[id] = Problem(
+            component, subject, action, first_line(error), failures, failed_at, retry_at
+        )  # fmt: skip
+        if action in ("__init__", "on_activate"):  # a singleton or a reminder has no call that would fail with it
+            self.outcomes[component].add_failure(f"{subject} could not be activated: {problem.error}")
+            owned.definition.extensions.count("activation_failed", component)
+        if len(problems) > KEPT_MAX:
+            del problems[next(iter(problems))]
+        if problem != previous:
+            self._changed.set()
+
+    def count(self, event: str, definition: Definition, subject: str, method: str, reason: str) -> None:
+        """Log and count work that is not tried again: ``event`` is "interrupted", "dropped" or "set aside"."""
+        _log.warning("%s: %s() was %s: %s", subject, method, event, reason)
+        definition.extensions.count(event, definition.name)
+        id = (definition.name, f"{method}() {event}")
+        number = self._counts[id].failures + 1 if id in self._counts else 1
+        self._counts[id] = Problem(definition.name, subject, id[1], first_line(reason), number, time.time())
+        self._changed.set()
+
+    def set_unreachable(self, worker: str | None, error: str = "") -> None:
+        """Name the worker that this one cannot reach, or None."""
+        if worker != next((problem.subject for problem in self._unreachable), None):
+            self._unreachable = []
+            if worker is not None:
+                _log.warning("%s", error)
+                self._unreachable = [Problem("", worker, UNREACHABLE, first_line(error), 1, time.time())]
+            self._changed.set()
+
+    def unreachable(self) -> tuple[str, ...]:
+        """Return the workers that this one cannot reach."""
+        return tuple(problem.subject for problem in self._unreachable)
+
+    def unhealthy(self) -> dict[str, str]:
+        """Return a key whose ``health()`` raises, with its error, for each component that has one."""
+        return {
+            component: f"health() of {problem.subject} raises {problem.error}"
+            for component, problems in self._problems.items()
+            for problem in problems.values()
+            if problem.action == "health"
+        }
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no problem to remove."""
+        return not self._problems
+
+    def remove(self, owned: ProblemSlot, key: bytes, action: str) -> None:
+        """Remove a problem, if there is one, because the action has succeeded."""
+        if self._problems:  # usually empty
+            self._discard(owned.slot_id[0], [(owned.slot_id, key, action)])
+
+    def disown(self, slot_id: SlotId) -> None:
+        """Remove the problems of a slot that this worker does not own any more."""
+        if self._problems:
+            self._discard(slot_id[0], [id for id in self._problems.get(slot_id[0], ()) if id[0] == slot_id])
+
+    def _discard(self, component: str, ids: list[ProblemId]) -> None:
+        problems = self._problems.get(component, {})
+        for id in ids:
+            if problems.pop(id, None) is not None:
+                self._changed.set()
+        if not problems:
+            self._problems.pop(component, None)
+
+    async def publish(self, write: Callable[[bytes | None], Awaitable[None]]) -> None:
+        """Write the row when it changes, and delete it when no problem is left. Never returns."""
+        while True:
+            # The row is rewritten periodically, because counts expire and a lost session deletes it.
+            with contextlib.suppress(asyncio.TimeoutError):
+                await wait_for(self._changed.wait(), 10 * WRITE_SECONDS if self._counts or self._unreachable else None)
+            self._changed.clear()
+            rows = [problem for problems in self._problems.values() for problem in problems.values()]
+            oldest = time.time() - COUNTED_SECONDS
+            self._counts = {id: count for id, count in self._counts.items() if count.failed_at > oldest}
+            rows += [*self._counts.values(), *self._unreachable]
+            try:
+                await write(msgspec.json.encode(rows) if rows else None)
+            except QuorateError as error:
+                _log.debug("cannot write the problems of this worker: %s", error)
+                self._changed.set()
+            await asyncio.sleep(WRITE_SECONDS)
+
+
+def first_line(error: str, length_max: int = ERROR_MAX) -> str:
+    """Return the beginning of an error, for a table.
+
+    >>> first_line("ValueError: no such key\\nin this table"), first_line("KeyError: ")
+    ('ValueError: no such key', 'KeyError')
+    """
+    line = error.partition("\n")[0].removesuffix(": ").encode(errors="backslashreplace").decode()
+    return line if len(line) <= length_max else f"{line[: length_max - 1]}…"
+
+
+async def read_problems(client: Client) -> dict[str, list[Problem]]:
+    """Return the problems of all workers of an app, by worker."""
+    by_worker: dict[str, list[Problem]] = {}
+    for row in await client.range(prefix=PROBLEMS):
+        try:
+            by_worker[row.key.decode().removeprefix(PROBLEMS)] = msgspec.json.decode(row.value, type=list[Problem])
+        except msgspec.DecodeError as error:  # written by a later version  # noqa: PERF203
+            _log.warning("ignored the key %r of the app, which cannot be read: %s", row.key, error)
+    return by_worker

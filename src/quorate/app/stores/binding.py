@@ -1,0 +1,230 @@
+"""Ties an app to one store, so that no worker mistakes an empty store for the app's state.
+
+The row ``store`` of the app records the store. An app that has run without this row uses the cluster.
+
+A database and a cluster know each other by random ids, because both can have many URLs. The first worker registers the
+app in the database, records that in the cluster, and then enters the cluster in the database. Each step keeps what a
+faster worker has written, and any worker completes the steps of one that died. A copy of the database has the same
+ids; failover.py distinguishes it from the original.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.core.records.slots import Declaration
+from quorate.app.state.store import StateStore
+from quorate.app.stores.cluster import ClusterStore
+from quorate.app.stores.failover import FailoverGuard, current_revision
+from quorate.app.stores.reserve import commit_with_reserve
+from quorate.engine.imports import lazy_import
+from quorate.errors import ConfigError, Unsupported
+
+if TYPE_CHECKING:
+    from quorate.app.stores.postgres.catalog import Catalog, Registration
+
+__all__ = [
+    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "check_finished", "find_registration", "open_catalog",
+    "open_store", "other_cluster", "other_store", "read_record",
+]  # fmt: skip
+
+VARIABLE: Final = "QUORATE_APP_STORE"
+RECORD: Final = "store"
+CLUSTER: Final = "cluster"
+"""Stands for the default store, in place of a URL and as an identity."""
+
+
+class StoreRecord(msgspec.Struct, frozen=True):
+    """The store of an app, without credentials."""
+
+    version: int = 1
+    identity: str = CLUSTER
+    """Empty while the state is being replaced."""
+    shown: str = "the cluster"
+    cluster: str = ""
+    """The id under which the database knows this cluster."""
+    generation: int = 0
+    """Grows with each import, migration and adoption."""
+    unfinished: str = ""
+    """The command that is changing the state, or was interrupted."""
+    has_partial_copy: bool = False
+    """Whether the rows of state in the cluster are those of an unfinished copy, which the next attempt may delete."""
+    checksum: str = ""
+    """The checksum of the state before an unfinished change of slots."""
+
+
+class Binding(NamedTuple):
+    """An open store, and the record under which a worker opened it."""
+
+    store: StateStore
+    client: Client
+    app: str
+    record: StoreRecord
+    failover: FailoverGuard | None = None
+    """Set only if the store is a database."""
+
+    def on_went_back(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` whenever the database has lost commits of this worker.
+
+        The store refuses all current epochs from then on, so the worker has to drop its slots and claim them again.
+        """
+        if self.failover is not None:
+            self.failover.went_back = callback
+
+    async def check(self) -> None:
+        """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.
+
+        A migration changes the record first and looks for workers next, so one of the two always notices the other.
+        """
+        record = (await read_record(self.client))[0] or StoreRecord()
+        check_finished(self.app, record)
+        if record != self.record:
+            raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
+        if self.failover is not None:
+            await self.failover.check()
+
+
+@contextlib.asynccontextmanager
+async def open_store(
+    client: Client, app: str, target: str | StateStore | None, *, has_run: bool, declarations: Mapping[str, Declaration]
+) -> AsyncIterator[Binding]:
+    """Open the store that a worker was given. Raises ConfigError if the app uses another one.
+
+    ``client`` is in the namespace of the app. ``has_run`` says whether the cluster has declarations of its components.
+    ``declarations`` are those, together with the new ones of this worker.
+    """
+    if target is None:
+        target = os.environ.get(VARIABLE, "")
+    if not isinstance(target, str) and not all(hasattr(target, name) for name in ("take", "load", "commit")):
+        raise ConfigError(f"invalid store of type {type(target).__name__}: expected a URL or a StateStore")
+    record = (await read_record(client))[0] or (StoreRecord() if has_run else None)
+    check_finished(app, record)
+    with open_catalog(app, target if isinstance(target, str) else CLUSTER) as catalog:
+        if catalog is None:
+            store = ClusterStore(client) if isinstance(target, str) else target
+            wanted = _describe(store)
+            record = record or await _record_first(client, app, wanted)
+            if record.identity != wanted.identity:
+                raise other_store(app, record, wanted.shown)
+            yield Binding(store, client, app, record)
+            return
+        record = record or await _register_first(client, app, catalog)
+        registration = await find_registration(catalog, app, record)
+        if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
+            raise other_cluster(app, catalog)
+        await _check_epochs(client, app, await catalog.highest_epoch(registration))
+        await catalog.upgrade()
+        postgres = catalog.open_store(registration, record.cluster)
+        try:
+            failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity)
+            await postgres.continuity.attach(failover.follow)
+            if registration.components != declarations or not registration.is_complete:
+                await catalog.declare(record.cluster, declarations)
+            yield Binding(postgres, client, app, record, failover)
+        finally:
+            await postgres.close()
+
+
+@contextlib.contextmanager
+def open_catalog(app: str, url: str) -> Iterator[Catalog | None]:
+    """Yield the catalog of the database at a URL, or None if the URL stands for the cluster."""
+    if url.strip().lower() in ("", CLUSTER):
+        yield None
+        return
+    with lazy_import():
+        from quorate.app.stores.postgres.catalog import Catalog
+
+    with contextlib.closing(Catalog(url, app)) as catalog:
+        yield catalog
+
+
+async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
+    """Return the record of an app and its revision, or None and 0."""
+    row = await client.get(RECORD)
+    if row is None:
+        return None, 0
+    with contextlib.suppress(msgspec.DecodeError):
+        record = msgspec.json.decode(row.value, type=StoreRecord)
+        if record.version == 1:
+            return record, row.mod_revision
+    raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
+
+
+async def find_registration(catalog: Catalog, app: str, record: StoreRecord) -> Registration:
+    """Return the registration of an app. Raises ConfigError if this is not the recorded database."""
+    registration = await catalog.find()
+    if registration is not None and registration.identity == record.identity:
+        return registration
+    if record.shown != catalog.shown:
+        raise other_store(app, record, catalog.shown)
+    raise ConfigError(
+        f"the store {catalog.shown} does not have the state of the app {app} any more: restore the database from a "
+        "backup, or run `quorate app import --replace`"
+    )
+
+
+def check_finished(app: str, record: StoreRecord | None) -> None:
+    """Raise ConfigError if a command is changing the state, or was interrupted."""
+    if record is not None and record.unfinished:
+        raise ConfigError(
+            f"`quorate app {record.unfinished}` has not finished for the app {app}: wait for it, or repeat it if it "
+            "was interrupted"
+        )
+
+
+def other_store(app: str, record: StoreRecord, given: str) -> ConfigError:
+    """Return the error for a store that is not the recorded one."""
+    return ConfigError(
+        f"the app {app} keeps its state in {record.shown}, not in {given}: choose that store with --store, store= or "
+        f"{VARIABLE}, or move the state with `quorate app migrate`"
+    )
+
+
+def other_cluster(app: str, catalog: Catalog) -> ConfigError:
+    """Return the error for a database that another cluster uses."""
+    return ConfigError(
+        f"the state of the app {app} in {catalog.shown} belongs to another cluster: use another schema, or stop that "
+        f"cluster's workers and run `quorate app adopt {app}`"
+    )
+
+
+def _describe(store: StateStore) -> StoreRecord:
+    if isinstance(store, ClusterStore):
+        return StoreRecord()
+    identity = getattr(store, "identity", "")
+    return StoreRecord(identity=f"custom {identity}", shown=f"the custom store {identity or type(store).__name__}")
+
+
+async def _record_first(client: Client, app: str, wanted: StoreRecord) -> StoreRecord:
+    """Record a store unless another worker was faster. Return the record."""
+    transaction = client.transaction().when(op.missing(RECORD)).then(op.put(RECORD, msgspec.json.encode(wanted)))
+    if await commit_with_reserve(transaction):
+        return wanted
+    record = (await read_record(client))[0] or await _record_first(client, app, wanted)
+    check_finished(app, record)
+    return record
+
+
+async def _register_first(client: Client, app: str, catalog: Catalog) -> StoreRecord:
+    registration = await catalog.register()
+    if registration.cluster and (await read_record(client))[0] is None:
+        raise other_cluster(app, catalog)
+    wanted = StoreRecord(identity=registration.identity, shown=catalog.shown, cluster=secrets.token_hex(16))
+    return await _record_first(client, app, wanted)
+
+
+async def _check_epochs(client: Client, app: str, highest_epoch: int) -> None:
+    """Refuse a cluster whose revisions have gone back, as after a restore of etcd: it could take no slot."""
+    if highest_epoch and await current_revision(client) < highest_epoch:
+        raise ConfigError(
+            f"the store of the app {app} has later epochs than this cluster, which may have been restored from a "
+            f"backup: stop all workers and run `quorate app adopt {app}`"
+        )

@@ -1,0 +1,462 @@
+"""The default store: state lives in the coordination service, and the claim of a slot is its fence.
+
+::
+
+    state/<component>/<key>                         the head; its version is the row's revision
+    reminders/<component>/<slot>/<name>/<key>       the due time, as a JSON number
+    timed/<component>/<slot>/<kind>/<key>/<name>    the due time in 8 bytes, then the value
+    entries/<component>/<kind>/<key>/<name>         the value
+    search/<component>/<name><key>                  the length of the name, in decimal digits
+    seals/<component>/<index>                       the seal of an index
+
+All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import logging
+import re
+import struct
+from collections.abc import AsyncIterator, Container, Sequence
+from typing import Any, Final, TypeAlias, cast, final, get_args
+from urllib.parse import quote, unquote, unquote_to_bytes
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
+from quorate.app.core.records.slots import Slot, SlotId, claim_key
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
+from quorate.app.stores.reserve import commit_with_reserve, warn_full
+from quorate.app.stores.reverse_scan import read_backward
+from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
+from quorate.engine._engine import Cork
+from quorate.engine.shutdown import is_over
+from quorate.errors import (
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    Moved,
+    NodeFailed,
+    Rejected,
+    SessionLost,
+    Unsupported,
+)
+from quorate.store import KeyValue, commands
+
+__all__ = ["ClusterRows", "ClusterStore"]
+
+PAGE_ROWS: Final = 1000
+FIRST_PAGE_ROWS: Final = 16
+SKIP_ROWS: Final = 64
+PAGE_BYTES: Final = 4 << 20
+TRANSACTIONS_MAX: Final = 32
+"""The maximum number of transactions in flight. Further commits wait, and share the next one."""
+BUSY_LOADS: Final = 8
+"""With so many loads in flight, the further ones of a pass of the event loop wake the client's engine only once."""
+BUSY_COMMITS: Final = 16
+LINGER_SECONDS: Final = 0.002
+"""A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
+ones wait until those have ended, until they are FULL_COMMITS, or for this long."""
+
+_TIME: Final = struct.Struct(">d")
+
+_log = logging.getLogger("quorate.app")
+
+
+_Request: TypeAlias = tuple[Commit, float, object]
+
+
+@final
+class ClusterStore(BaseClusterStore):
+    """A :class:`StateStore` in the namespace of an app. Commits that arrive together share a transaction."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client._core)
+        self._client = client
+        self._cork = Cork()
+        self._loads = self._commits_in_flight = 0
+        self._linger: asyncio.TimerHandle | None = None
+        self._operations_max = client.capabilities.transaction_operations
+        self.entries_max = self._operations_max - 2  # the claim and the head
+        self.value_max = client.capabilities.value_max - _TIME.size
+
+    async def take(self, slot_id: SlotId, epoch: int) -> None:
+        """Do nothing, because each commit compares the claim itself."""
+
+    # Reading
+
+    def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
+        """See :class:`StateStore`."""
+        future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
+        if self._loads >= BUSY_LOADS:
+            self._cork.begin()
+        try:
+            self._client._runner.launch(self._load(address, future))
+        finally:
+            if self._cork.end():
+                self._loop.call_soon(self._cork.flush)
+        return future
+
+    def _load(self, address: Address, future: asyncio.Future[tuple[int, bytes]]) -> Flow[None]:
+        core = self._client._core
+        name = _head_folder(core.prefix, address.component) + address.key
+        self._loads += 1
+        try:
+            row = yield from core.backend.get(name, False, self._timeout())
+        except Exception as error:
+            if not (future.done() or is_over()):
+                future.set_exception(error)
+        else:
+            if not future.done():
+                future.set_result((0, b"") if row is None else (row.mod_revision, row.value))
+        finally:
+            self._loads -= 1
+
+    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
+        """See :class:`StateStore`."""
+        row = await self._client.get(_entry_row(address, kind, name), timeout=self._timeout())
+        return None if row is None else _decode_entry(kind, name, row.value)
+
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        prefix = _entry_row(address, kind, b"")
+        rows = await self._range(prefix + start, prefix + end, limit)
+        return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
+
+    async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        prefix = _entry_row(address, kind, b"")
+        rows = await self._range_back(prefix + start, prefix + end, limit)
+        return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
+
+    async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
+        """See :class:`StateStore`."""
+        prefix = _head_row(Address(component, 0, b""))
+        keys: list[bytes] = []
+        count = min(limit, FIRST_PAGE_ROWS)
+        while count:  # the values come with the keys
+            rows = await self._range(prefix + (keys[-1] + b"\0" if keys else start), prefix_end(prefix), count)
+            keys += [row.key[len(prefix) :] for row in rows]
+            count = min(limit - len(keys), _next_page(rows)) if len(rows) == count else 0
+        return keys
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """See :class:`StateStore`. Without ``of``, the slot of a daemon is a number if its name looks like one."""
+        start = b""
+        if after is not None:
+            start = _entry_row(Address(component, after.slot or 0, after.key), kind, after.name) + b"\0"
+        if of is None and kind == "message":
+            rows = await self._skip_scan(f"timed/{component}/", b"message/", prefix_end(b"message/"), start, limit)
+        elif of is not None and kind == "reminder":
+            folder = _slot_prefix("reminders", (component, of.slot))
+            rows = await self._skip_scan(folder, of.key, of.key + b"\0", start, limit)
+        else:
+            folder = f"reminders/{component}/" if kind == "reminder" else f"entries/{component}/{kind}/"
+            prefix = folder.encode() if of is None else _entry_row(of, kind, b"")
+            rows = await self._range(max(start, prefix), prefix_end(prefix), limit)
+        daemons = [component] if of is not None and isinstance(of.slot, str) else []
+        return [_decode_row(row, daemons) for row in rows]
+
+    async def _skip_scan(self, folder: str, low: bytes, high: bytes, start: bytes, limit: int) -> list[KeyValue]:
+        """Return the rows ``<folder><any part>/<rest>`` with ``low <= rest < high``, and jump over most others."""
+        prefix = folder.encode()
+        matches: list[KeyValue] = []
+        count = SKIP_ROWS
+        while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), count)):
+            parts = {row.key[len(prefix) :].partition(b"/")[0] for row in rows}
+            count = (
+                min(2 * count, _next_page(rows)) if 2 * len(parts) > len(rows) else SKIP_ROWS
+            )  # nothing to jump over
+            for row in rows:
+                part, _, rest = row.key[len(prefix) :].partition(b"/")
+                if low <= rest < high:
+                    matches.append(row)
+                subfolder = prefix + part + b"/"
+                start = prefix_end(subfolder) if rest >= high else subfolder + max(low, rest + b"\0")
+        return matches[:limit]
+
+    async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
+        """See :class:`StateStore`. The rows are not ordered by time, so this reads all timed entries of the slot."""
+        later: Due | None = None
+        for folder in ("reminders", "timed"):
+            async for row in self._rows(_slot_prefix(folder, slot_id).encode()):
+                try:
+                    entry = _decode_due(row)
+                except (ValueError, struct.error) as error:  # written by hand, or by a later version
+                    _log.warning("ignored the row %r, which cannot be read: %s", row.key, error)
+                    continue
+                if entry.due <= until:
+                    yield entry
+                elif later is None or entry.due < later.due:
+                    later = entry
+        if later is not None:
+            yield later
+
+    async def _range(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
+        return await self._client.range(start, end, limit=limit, timeout=self._timeout())
+
+    async def _range_back(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
+        if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
+            return (await self._range(start, end, 0))[::-1][:limit]
+        return await read_backward(self._range, start, end, limit)
+
+    async def _rows(self, prefix: bytes) -> AsyncIterator[KeyValue]:
+        start = prefix
+        while True:
+            rows = await self._range(start, prefix_end(prefix), PAGE_ROWS)
+            for row in rows:
+                yield row
+            if len(rows) < PAGE_ROWS:
+                return
+            start = rows[-1].key + b"\0"
+
+    # Indexes
+
+    async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
+        """See :class:`IndexStore`."""
+        prefix, read = _index_folder(range.component), self._range_back if reverse else self._range
+        rows = await read(prefix + range.start, prefix + range.end, limit)
+        entries = [_split_position(row.key[len(prefix) :], row.value) for row in rows]
+        names = [_head_row(Address(range.component, 0, key)) for _, key in entries]
+        *heads, seal = await self._values([*names, _seal_row(range.component, range.index)])
+        return [Match(*entry, head) for entry, head in zip(entries, heads, strict=True)], seal
+
+    async def count(self, range: IndexRange) -> tuple[int, bytes]:
+        """See :class:`IndexStore`."""
+        prefix = _index_folder(range.component)
+        count = await self._client.count(prefix + range.start, prefix + range.end)
+        return count, (await self._values([_seal_row(range.component, range.index)]))[0]
+
+    async def seal(self, component: str, index: str, seal: bytes) -> None:
+        """See :class:`IndexStore`."""
+        row = _seal_row(component, index)
+        await commit_with_reserve(self._client.transaction().then(op.put(row, seal) if seal else op.delete(row)))
+
+    async def _values(self, names: list[bytes]) -> list[bytes]:
+        rows = await asyncio.gather(*map(self._client.get, names))
+        return [b"" if row is None else row.value for row in rows]
+
+    # Writing
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        if self._requests:
+            self._is_busy = len(self._requests) > 1
+        while self._requests and self._transactions < TRANSACTIONS_MAX:
+            if len(self._requests) < FULL_COMMITS and self._commits_in_flight >= BUSY_COMMITS:
+                self._linger = self._linger or self._loop.call_later(LINGER_SECONDS, self._end_linger)
+                return
+            self._start(self._next_group(self._operations_max))
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def _end_linger(self) -> None:
+        self._linger = None
+        if self._requests and self._transactions < TRANSACTIONS_MAX:
+            self._start(self._next_group(self._operations_max))
+        self._flush()
+
+    def _start(self, group: list[_Request]) -> None:
+        self._transactions += 1
+        self._commits_in_flight += len(group)
+        self._client._runner.launch(self._write(group))
+
+    def _write(self, group: list[_Request]) -> Flow[None]:
+        try:
+            revision = yield from self._transact(group)
+        except Exception as error:
+            self._loop.call_soon(self._fail, group, error)  # a key may still be handing its commit over
+        else:
+            self._acknowledge(group, revision)
+            self._ended(group)
+
+    def _fail(self, group: list[_Request], error: Exception) -> None:
+        if len(group) > 1 and isinstance(error, (Moved, LimitExceeded, InvalidArgument)):  # find the refused one
+            for request in group:
+                self._start([request])
+        else:
+            failure = Indeterminate(str(error)) if isinstance(error, (NodeFailed, SessionLost)) else error
+            if isinstance(error, InvalidArgument):  # too many operations, or too long a row
+                failure = LimitExceeded(str(error))
+            for request in group:
+                self._refuse(request, copy.copy(failure))  # callers add their key to the message
+        self._ended(group)
+
+    def _ended(self, group: list[_Request]) -> None:
+        self._transactions -= 1
+        self._commits_in_flight -= len(group)
+        self._flush_soon()
+
+    def _transact(self, group: list[_Request]) -> Flow[int]:
+        core = self._client._core
+        conditions, writes, timeout = self._encode(group, _fence, _head_folder, _entry_row, _encode_entry)
+        try:
+            committed = yield from core.transact(conditions, writes, [], timeout)
+        except LimitExceeded as full:
+            if not all(commit.is_deletion for commit, _, _ in group):
+                raise
+            committed = yield from core.transact(conditions, writes, [], timeout, reserve=True)
+            warn_full(full)
+        if not committed.succeeded:
+            raise Moved("the slot has another owner, or the key has another version")
+        return committed.revision
+
+
+@final
+class ClusterRows:
+    """The same rows as a :class:`BulkStore`. It writes only while the conditions in ``fence`` hold.
+
+    ``daemons`` are the components whose slots are names, even if they look like numbers.
+    """
+
+    def __init__(self, client: Client, daemons: set[str], *fence: op.Condition) -> None:
+        self._client = client
+        self._daemons = daemons
+        self._fence = fence
+
+    async def dump(self) -> AsyncIterator[list[Row]]:
+        """See :class:`BulkStore`."""
+        for prefix in (b"state/", b"entries/", b"reminders/", b"timed/", b"search/"):
+            start, limit = prefix, FIRST_PAGE_ROWS
+            while rows := await self._client.range(start, prefix_end(prefix), limit=limit):
+                yield [_decode_row(row, self._daemons) for row in rows]
+                start = rows[-1].key + b"\0"
+                limit = _next_page(rows)
+
+    async def restore(self, rows: Sequence[Row]) -> None:
+        """See :class:`BulkStore`."""
+        writes: list[op.Operation[Any]] = []
+        size, operations_max = 0, self._client.capabilities.transaction_operations - len(self._fence)
+        for row in rows:
+            address, value = Address(row.component, row.slot or 0, row.key), row.value
+            if row.kind == "head":
+                key = _head_row(address)
+            else:
+                key = _entry_row(address, row.kind, row.name)
+                value = None if value is None else _encode_entry(Entry(row.kind, row.name, value, row.due))
+            length = len(key) + len(value or b"")
+            if writes and (len(writes) >= operations_max or size + length > GROUP_BYTES_MAX):
+                await self._write(writes)
+                writes, size = [], 0
+            writes.append(op.delete(key) if value is None else op.put(key, value))
+            size += length
+        if writes:
+            await self._write(writes)
+
+    async def _write(self, writes: list[op.Operation[Any]]) -> None:
+        if not await self._client.transaction().when(*self._fence).then(*writes).commit():
+            raise Rejected("another command has started to change the state of the app: let that one finish")
+
+
+def _next_page(rows: list[KeyValue]) -> int:
+    """Return how many rows like these fit into a page."""
+    return min(PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.key) + len(row.value) for row in rows))
+
+
+@functools.lru_cache(maxsize=4096)
+def _fence(prefix: bytes, component: str, slot: Slot, epoch: int) -> bytes:
+    return commands.compare(prefix + claim_key(component, slot).encode(), "create_revision", "==", epoch)
+
+
+def _head_row(address: Address) -> bytes:
+    return _head_folder(b"", address.component) + address.key
+
+
+@functools.lru_cache(maxsize=1024)
+def _head_folder(prefix: bytes, component: str) -> bytes:
+    return b"%bstate/%b/" % (prefix, component.encode())
+
+
+def _index_folder(component: str) -> bytes:
+    return b"search/%b/" % component.encode()
+
+
+def _seal_row(component: str, index: str) -> bytes:
+    return f"seals/{component}/{index}".encode()
+
+
+def _split_position(position: bytes, value: bytes) -> tuple[bytes, bytes]:
+    return position[: int(value)], position[int(value) :]
+
+
+def _slot_prefix(folder: str, slot_id: SlotId) -> str:
+    """
+    >>> _slot_prefix("reminders", ("Cart", 17)), _slot_prefix("timed", ("Metrics", "rack 1/host 2"))
+    ('reminders/Cart/17/', 'timed/Metrics/rack%201%2Fhost%202/')
+    """
+    component, slot = slot_id
+    return f"{folder}/{component}/{slot if isinstance(slot, int) else quote(slot, safe='')}/"
+
+
+def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
+    if kind == "index":
+        return b"search/%b/%b%b" % (address.component.encode(), name, address.key)
+    if kind == "reminder":
+        prefix = _slot_prefix("reminders", (address.component, address.slot))
+        return f"{prefix}{quote(name, safe='')}/".encode() + address.key
+    return _entry_folder(address, kind) + name
+
+
+@functools.lru_cache(maxsize=1024)  # percent-encoding a key is slow, and a message needs three rows
+def _entry_folder(address: Address, kind: Kind) -> bytes:
+    slot_id = (address.component, address.slot)
+    prefix = _slot_prefix("timed", slot_id) if kind in TIMED else f"entries/{address.component}/"
+    return f"{prefix}{kind}/{quote(address.key, safe='')}/".encode()
+
+
+def _encode_entry(entry: Entry) -> bytes:
+    assert entry.value is not None, "a deletion has no value to encode"
+    if entry.kind == "index":
+        return b"%d" % len(entry.name)
+    if entry.kind == "reminder":
+        return msgspec.json.encode(entry.due)
+    return _TIME.pack(entry.due) + entry.value if entry.kind in TIMED else entry.value
+
+
+def _decode_entry(kind: Kind, name: bytes, data: bytes) -> Entry:
+    if kind == "reminder":
+        return Entry(kind, name, b"", float(data))
+    if kind in TIMED:
+        return Entry(kind, name, data[_TIME.size :], _TIME.unpack_from(data)[0])
+    return Entry(kind, name, data)
+
+
+def _decode_row(row: KeyValue, daemons: Container[str]) -> Row:
+    try:
+        folder, name, rest = row.key.split(b"/", 2)
+        component = name.decode()
+        if folder == b"state":
+            return Row(component, rest, "head", None, b"", row.value)
+        if folder == b"search":
+            name, key = _split_position(rest, row.value)
+            return Row(component, key, "index", None, name, b"")
+        if folder == b"entries":
+            kind, key, name = rest.split(b"/", 2)
+            if kind.decode() not in get_args(Kind):
+                raise ValueError(f"unknown kind {kind!r}")
+            return Row(component, unquote_to_bytes(key), cast(Kind, kind.decode()), None, name, row.value)
+        due, text = _decode_due(row), unquote(rest.partition(b"/")[0].decode())
+        slot = int(text) if re.fullmatch("0|[1-9][0-9]*", text) and component not in daemons else text
+        value = _decode_entry(due.kind, due.name, row.value).value
+        return Row(component, due.key, due.kind, slot, due.name, value, due.due)
+    except (ValueError, struct.error) as error:
+        raise Unsupported(f"cannot read the row {row.key!r}: {error}; upgrade Quorate, or delete the row") from None
+
+
+def _decode_due(row: KeyValue) -> Due:
+    folder, _, _, first, rest = row.key.split(b"/", 4)
+    if folder == b"reminders":
+        return Due(rest, "reminder", unquote_to_bytes(first), float(row.value))
+    kind, (key, name) = first, rest.split(b"/", 1)
+    if kind.decode() not in TIMED:
+        raise ValueError(f"unknown kind {kind!r}")
+    return Due(unquote_to_bytes(key), cast(Kind, kind.decode()), name, _TIME.unpack_from(row.value)[0])

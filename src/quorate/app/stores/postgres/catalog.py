@@ -1,0 +1,163 @@
+"""The apps of a schema, and the cluster to which each belongs."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.app.core.records.slots import Declaration
+from quorate.app.stores.postgres.database import Database
+from quorate.app.stores.postgres.schema import CREATE, REWRITE, UPGRADE, UPGRADES, VERSION
+from quorate.app.stores.postgres.store import PostgresStore
+from quorate.app.stores.postgres.url import parse_url
+from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unsupported
+
+__all__ = ["Catalog", "Registration"]
+
+_DURABLY: Final = "FROM {schema}.quorate_begin()"
+
+
+class Registration(NamedTuple):
+    """The row of an app."""
+
+    number: int
+    identity: str
+    """A random id that identifies this copy of the state, whichever URL leads to it."""
+    cluster: str
+    """The random id under which a cluster uses it; empty before the first worker starts."""
+    is_complete: bool
+    """False while an import is writing."""
+    components: dict[str, Declaration]
+
+
+class Catalog:
+    """Reads and changes the registration of one app."""
+
+    def __init__(self, url: str, app: str) -> None:
+        self._database = Database(parse_url(url))
+        self.shown: Final = self._database.url.shown
+        self._app = app
+
+    def close(self) -> None:
+        """Close the connections, also those of the stores that were opened here."""
+        self._database.close()
+
+    def open_store(self, registration: Registration, cluster: str) -> PostgresStore:
+        """Return the store of the app, which works while the app is assigned to ``cluster``."""
+        return PostgresStore(self._database, registration.number, cluster)
+
+    async def _has_table(self, name: str) -> bool:
+        query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2"
+        return bool(await self._database.fetch(query, self._database.url.schema, name))
+
+    async def _has_tables(self, *, may_be_renamed: bool = False) -> bool:
+        """Return whether the tables exist. Raises if this release must not use them."""
+        if not await self._has_table("quorate_version"):
+            return False
+        [(version,)] = await self._database.fetch("SELECT max(version) FROM {schema}.quorate_version")
+        if version != VERSION:
+            raise Unsupported(
+                f"the tables of the store {self.shown} have version {version}, and this release supports version "
+                f"{VERSION}: upgrade Quorate"
+            )
+        if not may_be_renamed and (former := await self._former_name()):
+            raise ConfigError(
+                f"the schema of the store {self.shown} was renamed, and its functions would still act on the schema "
+                f"{former}: rename it back, or run `quorate app adopt {self._app} --renamed`"
+            )
+        return True
+
+    async def _former_name(self) -> str | None:
+        """Return the schema that the functions name in their text, unless it is their own."""
+        schema = self._database.url.schema
+        query = (
+            "SELECT prosrc FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace "
+            "WHERE nspname = $1 AND proname = 'quorate_check'"
+        )
+        for (source,) in await self._database.fetch(query, schema):
+            match = re.search(r'"([^"]+)"\.quorate_apps', source)
+            if match is not None and match[1] != schema:
+                return match[1]
+        return None
+
+    async def _upgrades(self) -> int:
+        if not await self._has_table("quorate_upgrades"):
+            return 0
+        return (await self._database.fetch("SELECT max(number) FROM {schema}.quorate_upgrades"))[0][0] or 0
+
+    async def upgrade(self) -> None:
+        """Upgrade the tables of an earlier release. Raises AccessDenied with the statement if this role may not."""
+        if await self._upgrades() >= UPGRADES:
+            return
+        try:
+            await self._database.fetch(UPGRADE)
+        except AccessDenied:
+            raise AccessDenied(
+                f"the tables of the store {self.shown} need an upgrade, which takes their owner's role and the right "
+                "CREATE on the schema. Start one worker with such a role, or have an administrator run this "
+                f"statement; running workers can go on:\n{self._database.expand(UPGRADE)};"
+            ) from None
+        except (ConfigError, Rejected):
+            if await self._upgrades() < UPGRADES:  # above READ COMMITTED, the statement misses another worker's upgrade
+                raise
+
+    async def follow_rename(self) -> None:
+        """Make the functions of a renamed schema act on that schema."""
+        if await self._has_tables(may_be_renamed=True) and await self._former_name():
+            if (upgrades := await self._upgrades()) > UPGRADES:
+                raise Unsupported(
+                    f"a later release has made upgrade {upgrades} of the store {self.shown}: use that one"
+                )
+            await self._database.fetch(REWRITE)
+
+    async def find(self) -> Registration | None:
+        """Return the registration, or None. Writes nothing."""
+        query = "SELECT app, identity, cluster, is_complete, components FROM {schema}.quorate_apps WHERE name = $1"
+        if not await self._has_tables() or not (rows := await self._database.fetch(query, self._app)):
+            return None
+        return Registration._make((*rows[0][:4], msgspec.json.decode(rows[0][4], type=dict[str, Declaration])))
+
+    async def register(self) -> Registration:
+        """Return the registration, after creating the tables and the row if they are missing."""
+        if not await self._has_tables():
+            try:
+                await self._database.fetch(CREATE)
+            except QuorateError:
+                if not await self._has_tables():  # above READ COMMITTED, the statement misses another worker's tables
+                    raise
+        query = f"INSERT INTO {{schema}}.quorate_apps (name, identity) SELECT $1, $2 {_DURABLY} ON CONFLICT DO NOTHING"
+        while (registration := await self.find()) is None:
+            await self._database.fetch(query, self._app, secrets.token_hex(16))
+        return registration
+
+    async def claim(self, cluster: str) -> str:
+        """Assign the app to a cluster unless it has one. Return its cluster."""
+        [(owner,)] = await self._database.fetch(
+            f"UPDATE {{schema}}.quorate_apps SET cluster = coalesce(nullif(cluster, ''), $2) {_DURABLY} "
+            "WHERE name = $1 RETURNING cluster",
+            self._app, cluster,
+        )  # fmt: skip
+        return str(owner)
+
+    async def assign(self, registration: Registration, cluster: str, *, is_complete: bool) -> None:
+        """Assign the app to a cluster and forget all epochs. The former cluster can neither read nor write any more."""
+        await self._database.fetch(
+            "CALL {schema}.quorate_assign($1, $2, $3)", registration.number, cluster, is_complete
+        )
+
+    async def declare(self, cluster: str, components: Mapping[str, Declaration]) -> None:
+        """Record the components, so that a new cluster learns their numbers of slots, and mark the state complete."""
+        await self._database.fetch(
+            f"UPDATE {{schema}}.quorate_apps SET components = $3, is_complete = true {_DURABLY} "
+            "WHERE name = $1 AND cluster = $2",
+            self._app, cluster, msgspec.json.encode(components).decode(),
+        )  # fmt: skip
+
+    async def highest_epoch(self, registration: Registration) -> int:
+        """Return the highest epoch at which a slot was taken, or 0."""
+        query = "SELECT max(epoch) FROM {schema}.quorate_slots WHERE app = $1"
+        return (await self._database.fetch(query, registration.number))[0][0] or 0

@@ -1,0 +1,206 @@
+"""Runs the statements of a store, and never reports a write as stored if a failover could still undo it.
+
+A server cannot lose a commit while it runs. So each statement of a worker names the run of the server that the worker
+knows, and any other refuses it. This also works behind PgBouncer, where connections outlive a server. Each write stores
+its number in ``quorate_writers``; if a new server has a lower number than was acknowledged, the database went back.
+
+A commit that a synchronous standby has not confirmed can be visible on the primary. After such a commit, reads are
+trusted only once a later write is confirmed, because a standby receives writes in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+import functools
+import itertools
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Literal, TypeAlias, final
+
+from quorate.app.stores.failover import DatabaseServer, Fence
+from quorate.app.stores.postgres.database import Database, ServerChanged
+from quorate.app.stores.postgres.schema import WRITER_DAYS
+from quorate.errors import Indeterminate, QuorateError, Unreachable
+
+__all__ = ["Continuity"]
+
+CONFIRM_SECONDS: Final = 2.0
+"""How long a read waits for the standby. Below the default timeout of a call, so that its caller learns the cause."""
+CHANGES_MAX: Final = 3
+"""How many servers one request tries."""
+TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
+"""The row of an older write may have been swept."""
+
+Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
+Follow: TypeAlias = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
+"""Receives the former server, the new one, and whether commits were lost. The new one is not used if this raises."""
+
+_SERVER: Final = """
+SELECT {schema}.quorate_server(), {schema}.quorate_place(), current_database(), ARRAY(
+    SELECT coalesce((SELECT number FROM {schema}.quorate_writers w WHERE w.writer = r.writer), 0)
+    FROM unnest($3::text[]) r (writer)
+), (
+    -- pg_restore creates the key of a table after its rows.
+    SELECT count(*) = 7 FROM pg_index WHERE indisprimary AND indrelid IN (
+        SELECT to_regclass('{schema}.quorate_' || name)
+        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers', 'indexed', 'seals']) name
+    )
+) FROM {schema}.quorate_check($1, $2)
+"""
+_CAN_CONFIRM: Final = """
+SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('transaction_read_only') = 'off'
+    AND has_table_privilege('{schema}.quorate_apps', 'UPDATE')
+"""
+# The weakest lock is a write that needs the standby, and that blocks no other transaction.
+_CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
+
+
+@final
+class Continuity:
+    """The statements of one store. Until :meth:`attach` or the first write, they also work on tables of 0.2.0."""
+
+    def __init__(self, database: Database, app: int, cluster: str) -> None:
+        self.server: DatabaseServer | None = None
+        self.fence: Fence | None = None
+        """The epochs that are valid on this server; None for all."""
+        self._database = database
+        self._owner = (app, cluster)
+        self._follow: Follow | None = None
+        self._run = ""
+        """The run of ``server``, or empty while it has to be checked again."""
+        self._attaching: asyncio.Task[QuorateError | None] | None = None
+        self._id = secrets.token_hex(8)
+        self._numbers = itertools.count(1)
+        self._acknowledged: dict[str, tuple[int, float]] = {}
+        """The number and time of the last write, by writer."""
+        self._doubts, self._settled_doubts = 1, 0
+        """How many writes had an unknown outcome, and how many of them precede a confirmed one. The first stands for
+        those of other processes."""
+
+    async def close(self) -> None:
+        """Stop looking for the server."""
+        if self._attaching is not None:
+            self._attaching.cancel()
+            await asyncio.wait([self._attaching])
+
+    # The server
+
+    async def attach(self, follow: Follow) -> None:
+        """Start to serve a worker. Report the current server to ``follow``, and later each new one."""
+        self._follow = follow
+        self._settled_doubts = self._doubts  # an owner takes its slot first, which is a write
+        await self.refresh()
+
+    async def refresh(self) -> None:
+        """Find out which server answers now. Concurrent callers share one attempt."""
+        if self._attaching is None or self._attaching.done():
+            self._run = ""
+            self._attaching = contextvars.Context().run(asyncio.create_task, self._find_server())
+        attempt = self._attaching
+        await asyncio.wait([attempt])
+        if error := Unreachable("the store is closed") if attempt.cancelled() else attempt.result():
+            raise copy.copy(error)
+
+    async def _find_server(self) -> QuorateError | None:
+        since = time.monotonic() - TRUSTED_SECONDS
+        expected = {writer: number for writer, (number, at) in self._acknowledged.items() if at > since}
+        try:
+            [(run, place, name, numbers, is_whole)] = await self._database.fetch(_SERVER, *self._owner, list(expected))
+            if not is_whole:
+                raise Unreachable(
+                    f"the store {self._database.url.shown} is unavailable: a table lacks its primary key, as during "
+                    "pg_restore; let the restore finish"
+                )
+            server = DatabaseServer(run, place, f"{name} at {self._database.url.shown}")
+            went_back = any(stored < number for stored, number in zip(numbers, expected.values(), strict=True))
+            if self._follow is not None and (went_back or server != self.server):
+                await self._follow(self.server, server, went_back)
+        except QuorateError as error:
+            return error
+        if went_back:
+            self._acknowledged.clear()
+        self.server, self._run = server, run
+        return None
+
+    async def _current_run(self) -> str:
+        while not self._run:
+            await self.refresh()
+        return self._run
+
+    def _question(self, run: str) -> None:
+        if self._run == run:
+            self._run = ""
+
+    def _restless(self) -> Unreachable:
+        return Unreachable(f"the store {self._database.url.shown} is unavailable: it leads to changing servers")
+
+    # Statements
+
+    async def select(self, function: str, *arguments: object) -> list[Any]:
+        """Return the rows of a function that takes the app, the cluster and these arguments."""
+        for _ in range(CHANGES_MAX):
+            is_attached = self.server is not None
+            run = await self._current_run() if is_attached else ""
+            query = _select(function, len(arguments), is_attached)
+            try:
+                rows = await self._database.fetch(query, *self._owner, *arguments, *([run] if is_attached else []))
+            except ServerChanged:
+                self._question(run)
+                continue
+            if self._settled_doubts < self._doubts:
+                await self._confirm()
+            if run == self._run or not is_attached:
+                return rows
+        raise self._restless()
+
+    async def check_writable(self) -> None:
+        """Raise Unreachable if the server is read-only, or its synchronous standby does not confirm a write."""
+        if (await self._database.fetch("SELECT current_setting('transaction_read_only') = 'on'"))[0][0]:
+            raise Unreachable(f"the store {self._database.url.shown} is unavailable: it is read-only")
+        await self._confirm()
+
+    async def _confirm(self) -> None:
+        doubts = self._doubts
+        if (await self._database.fetch(_CAN_CONFIRM))[0][0]:
+            await self._database.fetch(_CONFIRM, self._owner[0], timeout=CONFIRM_SECONDS)
+        self._settled_doubts = max(self._settled_doubts, doubts)
+
+    async def write(self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]]) -> Any:
+        """Return the result of a procedure. A lane has one write at a time. ``arguments`` may consult ``fence``."""
+        writer, is_commit = f"{self._id} {lane}", procedure == "commit"
+        for _ in range(CHANGES_MAX):
+            run = await self._current_run()
+            number, doubts = next(self._numbers), self._doubts
+            values = (run, writer, number, *self._owner, *arguments())
+            try:
+                [(result,)] = await self._database.fetch(_call(procedure, len(values)), *values, is_commit=is_commit)
+            except ServerChanged:
+                self._question(run)
+                continue
+            except (Indeterminate, Unreachable):
+                self._doubts += 1
+                raise
+            if run == self._run:
+                self._acknowledged[writer] = (number, time.monotonic())
+                self._settled_doubts = max(self._settled_doubts, doubts)
+                return result
+            if is_commit:  # the next server was checked without this write
+                raise Indeterminate(
+                    f"the store {self._database.url.shown} may or may not have stored the commit: it has a new server"
+                )
+        raise self._restless()
+
+
+@functools.cache
+def _select(function: str, count: int, is_attached: bool) -> str:
+    cluster = f"{{schema}}.quorate_on(${count + 3}, $2)" if is_attached else "$2"
+    parameters = ", ".join(f"${number + 3}" for number in range(count))
+    return f"SELECT * FROM {{schema}}.quorate_{function}($1, {cluster}, {parameters})"
+
+
+@functools.cache
+def _call(procedure: str, count: int) -> str:
+    return f"CALL {{schema}}.quorate_{procedure}(NULL, {', '.join(f'${number + 1}' for number in range(count))})"

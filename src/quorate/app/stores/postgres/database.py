@@ -1,0 +1,175 @@
+"""Statements for PostgreSQL. Each is its own transaction, ends in time, and raises only our errors.
+
+Statements are unnamed and leave no state in the session, so PgBouncer may send each to another server connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from typing import Any, Final, final
+
+import asyncpg
+
+from quorate.app.stores.postgres.pool import Pool, PooledConnection
+from quorate.app.stores.postgres.schema import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
+from quorate.app.stores.postgres.url import DatabaseUrl
+from quorate.errors import (
+    AccessDenied,
+    ConfigError,
+    Indeterminate,
+    LimitExceeded,
+    QuorateError,
+    Rejected,
+    Unreachable,
+    Unsupported,
+)
+
+__all__ = ["Database", "ServerChanged"]
+
+CONFLICTS_MAX: Final = 20
+
+
+class ServerChanged(Unreachable):
+    """The statement was meant for a server that has since been restarted or replaced."""
+
+
+_REFUSALS: Final[dict[str, type[QuorateError]]] = {
+    OTHER_OWNER: ConfigError,
+    OTHER_VERSION: Unsupported,
+    OTHER_SERVER: ServerChanged,
+    "22": Rejected,  # invalid data
+    "23": Rejected,  # a constraint
+    "25": Unreachable,  # read-only, as during a failover
+    "28": AccessDenied,
+    "3D": ConfigError,  # no such database
+    "3F": ConfigError,  # no such schema
+    "40001": Unreachable,  # serialization failure
+    "40P01": Unreachable,  # deadlock
+    "42": ConfigError,  # no such table or function
+    "42501": AccessDenied,
+    "53100": LimitExceeded,  # disk full
+    "54": LimitExceeded,
+    "55": Unreachable,  # lock timeout
+    "P0": Rejected,  # a trigger
+}
+"""The SQLSTATE codes and classes that prove a rollback. Any other error, even a cancellation, may follow the commit."""
+
+
+@final
+class Database:
+    """The database at a URL. ``{schema}`` in a statement stands for the schema of the URL."""
+
+    def __init__(self, url: DatabaseUrl) -> None:
+        self.url: Final = url
+        self._pool = Pool(url)
+
+    def close(self) -> None:
+        """Close idle connections now, and the others when their statements end."""
+        self._pool.close()
+
+    def expand(self, query: str) -> str:
+        """Return a statement as the server gets it."""
+        return query.replace("{schema}", f'"{self.url.schema}"')
+
+    async def fetch(
+        self, query: str, *arguments: object, is_commit: bool = False, timeout: float | None = None
+    ) -> list[Any]:
+        """Return the rows of a statement. ``timeout`` can shorten that of the URL.
+
+        If the outcome is unknown, a commit raises Indeterminate. Other statements can be repeated, and raise
+        Unreachable. The outcome of a write is also unknown if a synchronous standby has not confirmed it.
+        """
+        try:
+            connection = await self._pool.acquire()
+        except Exception as error:
+            raise self._translate_connecting(error) from None
+        deadline = time.monotonic() + min(self.url.timeout, timeout or self.url.timeout)
+        is_sent = is_reusable = False
+        try:
+            try:
+                statement = connection.statements.get(query) or await self._prepare(connection, query, deadline)
+                is_sent = True
+                rows = await _fetch_despite_conflicts(statement, arguments, deadline)
+            except (asyncio.TimeoutError, asyncio.CancelledError):
+                # A backend that waits for a standby or a lock does not notice a closed socket, and would linger.
+                await connection.is_answering()
+                raise
+        except Exception as error:
+            failure = self._translate(error, is_commit and is_sent)
+            is_reusable = is_sent and isinstance(failure, (LimitExceeded, Rejected, ServerChanged))
+            if not is_reusable:
+                self._pool.close_idle()  # they lead to the same server; new ones may find its successor
+            if not connection.is_unconfirmed:
+                raise failure from None
+        else:
+            is_reusable = True
+            if not connection.is_unconfirmed:
+                return rows
+        finally:
+            connection.is_unconfirmed = False
+            self._pool.release(connection, is_reusable=is_reusable)
+        raise self._outage("its synchronous standby does not confirm commits", is_commit)
+
+    async def _prepare(self, connection: PooledConnection, query: str, deadline: float) -> Any:
+        # asyncpg switches JIT off and on while it looks types up. All of that must reach the same server.
+        await connection.driver.execute("BEGIN", timeout=_seconds_until(deadline))
+        statement = await connection.driver.prepare(self.expand(query), name="", timeout=_seconds_until(deadline))
+        await connection.driver.execute("COMMIT", timeout=_seconds_until(deadline))
+        connection.statements[query] = statement
+        return statement
+
+    def _translate_connecting(self, error: Exception) -> QuorateError:
+        invalid = f"invalid URL of the store {self.url.shown}"
+        if isinstance(error, (ValueError, OverflowError)) and not isinstance(error, OSError):
+            return ConfigError(f"{invalid}: {error}")
+        if isinstance(error, FileNotFoundError):
+            for name, path in self.url.files.items():
+                if not os.path.exists(path):
+                    return ConfigError(f"{invalid}: the file {path} of {name} does not exist")
+        if isinstance(error, asyncpg.PostgresError) and (
+            error.sqlstate in ("22023", "42704", "55P02") or "unsupported startup parameter" in error.args[0]
+        ):
+            return ConfigError(f"{invalid}: {error.args[0]}; correct or remove that option")
+        return self._translate(error)
+
+    def _translate(self, error: Exception, may_be_stored: bool = False) -> QuorateError:
+        reason = "it did not answer in time" if isinstance(error, asyncio.TimeoutError) else str(error)
+        if isinstance(error, asyncpg.PostgresError):
+            code, reason = error.sqlstate or "", error.args[0]  # the details may quote stored data
+            kind = _REFUSALS.get(code) or _REFUSALS.get(code[:2])
+            if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
+                kind = AccessDenied
+            if code == "42501" and "quorate_" in reason:
+                is_routine = "function" in reason or "procedure" in reason
+                rights = "EXECUTE ON ALL ROUTINES" if is_routine else "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES"
+                reason += self.expand(
+                    f"; have the owner of the tables run: GRANT {rights} IN SCHEMA {{schema}} TO the role"
+                )
+            if kind is not None and (error.severity_en == "ERROR" or not may_be_stored):
+                verdict = "is full" if code == "53100" else "refused the request"
+                return kind(f"the store {self.url.shown} {verdict}: {reason}")
+        return self._outage(reason or type(error).__name__, may_be_stored)
+
+    def _outage(self, reason: str, may_be_stored: bool) -> QuorateError:
+        if may_be_stored:
+            return Indeterminate(f"the store {self.url.shown} may or may not have stored the commit: {reason}")
+        return Unreachable(f"the store {self.url.shown} is unavailable: {reason}")
+
+
+def _seconds_until(deadline: float) -> float:
+    return max(deadline - time.monotonic(), 0.001)
+
+
+async def _fetch_despite_conflicts(statement: Any, arguments: tuple[object, ...], deadline: float) -> list[Any]:
+    """Repeat a statement that was rolled back in favor of another transaction."""
+    conflicts = 0
+    while True:
+        try:
+            rows: list[Any] = await statement.fetch(*arguments, timeout=_seconds_until(deadline))
+            return rows
+        except (asyncpg.SerializationError, asyncpg.DeadlockDetectedError):  # noqa: PERF203
+            conflicts += 1
+            if conflicts == CONFLICTS_MAX:
+                raise

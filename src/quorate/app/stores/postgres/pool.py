@@ -1,0 +1,210 @@
+"""A few connections to the primary server, which are opened on demand. Errors are those of asyncpg.
+
+The pool of asyncpg is not used: it forgets the types of a statement on release, which doubles the round trips, and
+after a timeout it waits for a silent server without limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from typing import Any, Final, final
+
+import asyncpg
+
+from quorate.app.stores.postgres.url import DatabaseUrl
+from quorate.app.transport.waiting import wait_for
+
+__all__ = ["Pool", "PooledConnection"]
+
+IDLE_SECONDS: Final = 0.25
+"""A connection that was idle for longer is tested before it is used, because a firewall may have forgotten it."""
+ANSWER_SECONDS: Final = 1.0
+"""The time for that test, and for the cancellation of a statement."""
+NEXT_HOST_SECONDS: Final = 1.0
+"""How long a host may be silent before the next one is tried in parallel."""
+FULL_SECONDS: Final = 5.0
+"""How long the pool makes do with fewer connections after the server has refused one."""
+FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
+"""The pauses between attempts to open the only connection. The server may still count some that were just closed or
+refused."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class PooledConnection:
+    """A connection of asyncpg with its statements."""
+
+    def __init__(self, driver: Any) -> None:
+        self.driver: Final = driver
+        self.statements: Final[dict[str, Any]] = {}
+        self.used_at = time.monotonic()
+        self.is_unconfirmed = False
+        """Whether the server has committed a statement, and then stopped waiting for its synchronous standby."""
+        driver.add_log_listener(self._notice)
+
+    def _notice(self, driver: Any, message: Any) -> None:
+        # The warning has no code of its own, and its text depends on the server's language.
+        self.is_unconfirmed |= message.server_source_function == "SyncRepWaitForLSN"
+
+    async def is_answering(self) -> bool:
+        """Return whether the server answers soon. asyncpg first completes the cancellation of an earlier statement."""
+        try:
+            await wait_for(self.driver.execute("SELECT"), ANSWER_SECONDS)
+        except Exception:
+            return False
+        return True
+
+
+@final
+class Pool:
+    """Lends out at most ``url.connections`` connections, in the order of the requests."""
+
+    def __init__(self, url: DatabaseUrl) -> None:
+        self._url = url
+        self._permits = asyncio.Semaphore(url.connections)
+        self._lent = 0
+        self._withheld = 0
+        """Permits that are out of use because the server has no room for their connections."""
+        self._has_warned = False
+        self._idle: list[PooledConnection] = []
+        self._last_dsn = ""
+        """The host that accepted the last connection. It is tried first."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Close idle connections now, and the others when they are released."""
+        self._is_closed = True
+        self.close_idle()
+
+    def close_idle(self) -> None:
+        """Close the connections that are not in use."""
+        while self._idle:
+            self._idle.pop().driver.terminate()
+
+    def release(self, connection: PooledConnection, *, is_reusable: bool) -> None:
+        """Return a connection to the pool."""
+        self._lent -= 1
+        if is_reusable and not self._is_closed:
+            connection.used_at = time.monotonic()
+            self._idle.append(connection)
+        else:
+            connection.driver.terminate()
+        self._permits.release()
+
+    async def acquire(self) -> PooledConnection:
+        """Return a connection, which the caller has to release."""
+        pauses = iter(FULL_PAUSES)
+        while True:
+            await self._acquire_permit()
+            try:
+                connection = await self._take_idle() or await self._connect()
+                self._lent += 1
+                return connection
+            except BaseException as error:
+                if _is_full(error) and self._withheld < self._url.connections - 1:
+                    self._withhold_permit(error)
+                    continue
+                self._permits.release()
+                if not _is_full(error) or (pause := next(pauses, None)) is None:
+                    raise
+            await asyncio.sleep(pause)
+
+    async def _acquire_permit(self) -> None:
+        is_acquired = False
+
+        async def acquire() -> None:
+            nonlocal is_acquired
+            is_acquired = await self._permits.acquire()
+
+        try:
+            await (wait_for(acquire(), self._url.timeout) if self._permits.locked() else acquire())
+        except BaseException:
+            if is_acquired:  # the permit arrived together with a cancellation
+                self._permits.release()
+            raise
+
+    def _withhold_permit(self, error: BaseException) -> None:
+        def restore() -> None:
+            self._withheld -= 1
+            self._permits.release()
+
+        self._withheld += 1
+        asyncio.get_running_loop().call_later(FULL_SECONDS, restore)
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "the store %s allows fewer than %d connections (%s): raise its limit, or lower connections= in the URL",
+                self._url.shown, self._url.connections, error.args[0],
+            )  # fmt: skip
+
+    async def _take_idle(self) -> PooledConnection | None:
+        if self._is_closed:
+            raise ConnectionError("this process has closed it")
+        if not self._idle:
+            return None
+        connection, is_usable = self._idle.pop(), False
+        try:
+            is_fresh = time.monotonic() - connection.used_at < IDLE_SECONDS
+            is_usable = not connection.driver.is_closed() and (is_fresh or await connection.is_answering())
+        finally:
+            if not is_usable:
+                connection.driver.terminate()
+                self.close_idle()  # do not wait for each in turn
+        return connection if is_usable else None
+
+    async def _connect(self) -> PooledConnection:
+        """Connect to the first host that accepts. Each has ``connect_timeout``, and a silent one delays no other."""
+        hosts = sorted(dict.fromkeys(self._url.dsns), key=lambda dsn: dsn != self._last_dsn)
+        untried, errors = list(hosts), dict[str, BaseException]()
+        attempts: dict[asyncio.Task[PooledConnection], str] = {}
+        done: set[asyncio.Task[PooledConnection]] = set()
+        try:
+            while len(errors) < len(hosts):
+                if untried:
+                    due = [untried.pop(0)]
+                else:  # while one host is silent, another may be promoted
+                    due = [dsn for dsn in errors if not done and dsn not in attempts.values()]
+                attempts |= {asyncio.create_task(self._connect_to(dsn)): dsn for dsn in due}
+                done, _ = await asyncio.wait(attempts, timeout=NEXT_HOST_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in done:
+                    dsn = attempts.pop(attempt)
+                    if (error := attempt.exception()) is None:
+                        self._last_dsn = dsn
+                        return attempt.result()
+                    if _is_full(error) and dsn == self._last_dsn and self._lent:  # so it still is the primary
+                        raise error
+                    errors[dsn] = error
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+                attempt.add_done_callback(_discard)
+        raise max(errors.values(), key=_relevance)
+
+    async def _connect_to(self, dsn: str) -> PooledConnection:
+        driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
+        stream = driver._transport.get_extra_info("socket")  # asyncpg has no option for keepalives
+        if stream is not None and stream.family != socket.AF_UNIX:
+            for option in self._url.socket_options:
+                with contextlib.suppress(OSError):  # the connection is lost already
+                    stream.setsockopt(*option)
+        return PooledConnection(driver)
+
+
+def _is_full(error: BaseException) -> bool:
+    is_pgbouncer_full = isinstance(error, asyncpg.ProtocolViolationError) and "no more connections" in str(error)
+    return is_pgbouncer_full or isinstance(error, asyncpg.TooManyConnectionsError)
+
+
+def _relevance(error: BaseException) -> tuple[bool, bool]:
+    """Rank the errors of several hosts: an error from a server is more informative than a host that is down."""
+    return _is_full(error), isinstance(error, (asyncpg.PostgresError, ValueError))
+
+
+def _discard(attempt: asyncio.Task[PooledConnection]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().driver.terminate()

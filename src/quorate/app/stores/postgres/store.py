@@ -1,0 +1,279 @@
+"""The :class:`StateStore` in PostgreSQL.
+
+The versions of a key only grow. They are odd while the key has a head, and even otherwise. A deleted head leaves a
+tombstone for an hour, which refuses late commits. After that the key accepts any even version, so that an owner that
+still remembers the tombstone can continue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final, TypeAlias, final
+from urllib.parse import quote, unquote
+
+from quorate.app.core.records.slots import Slot, SlotId, claim_key
+from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
+from quorate.app.stores.postgres.batcher import Batcher
+from quorate.app.stores.postgres.continuity import Continuity
+from quorate.app.stores.postgres.database import Database
+from quorate.errors import LimitExceeded, Moved
+
+__all__ = ["PostgresStore"]
+
+LANES: Final = 2
+"""The number of concurrent commit groups. A slot has one lane: overlapping shared locks could starve its next owner."""
+COMMIT_BYTES_MAX: Final = 64 << 20
+DUE_PAGE_ROWS: Final = 250
+PURGE_ROWS: Final = 1000
+_NO_EPOCH: Final = -1
+"""Below every stored epoch."""
+
+_Columns: TypeAlias = tuple[Any, ...]
+
+
+@final
+class PostgresStore:
+    """The state of the app with this number in the catalog, for as long as it belongs to ``cluster``."""
+
+    entries_max = 10_000
+    value_max = 8 << 20
+
+    def __init__(self, database: Database, app: int, cluster: str) -> None:
+        self.continuity: Final = Continuity(database, app, cluster)
+        self._database = database
+        self._upkeep = asyncio.Lock()
+        """Serializes seals and purges, which share a lane."""
+        self._takes: Batcher[tuple[str, str, int], None] = Batcher(self._take_group)
+        self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
+        self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
+        self._scans: Batcher[_Columns, list[Entry]] = Batcher(self._scan_group)
+        self._lanes: list[Batcher[Commit, int]] = [
+            Batcher(functools.partial(self._commit_group, f"commit {lane}")) for lane in range(LANES)
+        ]
+
+    async def close(self) -> None:
+        """Fail all requests that have no result yet."""
+        batchers: list[Batcher[Any, Any]] = [self._takes, self._loads, self._gets, self._scans, *self._lanes]
+        await asyncio.gather(*(batcher.close() for batcher in batchers), self.continuity.close())
+
+    async def _select(self, function: str, *arguments: object) -> list[Any]:
+        return await self.continuity.select(function, *arguments)
+
+    async def take(self, slot_id: SlotId, epoch: int) -> None:
+        """See :class:`StateStore`."""
+        await self._takes.submit((slot_id[0], _encode_slot(slot_id[1]), epoch), slot_id)
+
+    async def _take_group(self, requests: list[tuple[str, str, int]]) -> list[Moved | None]:
+        ordered = sorted(requests)
+        components, slots, epochs = zip(*ordered, strict=True)
+
+        def arguments() -> _Columns:
+            return components, slots, [max(epoch, 0) for epoch in self._fenced(components, slots, epochs)]
+
+        stored = await self.continuity.write("take", "take", arguments)
+        outcomes = zip(ordered, stored, self._fenced(components, slots, epochs), strict=True)
+        stale = {request for request, highest, epoch in outcomes if highest > epoch}
+        return [Moved("the slot has a later owner") if request in stale else None for request in requests]
+
+    def _fenced(self, components: Sequence[str], slots: Sequence[str], epochs: Sequence[int]) -> Sequence[int]:
+        """Replace the epochs that ended before the server changed. The new server may not know their successors."""
+        fence = self.continuity.fence
+        if fence is None or min(epochs) > fence.revision:
+            return epochs
+        return [
+            epoch if fence.admits(claim_key(component, _decode_slot(slot) or 0), epoch) else _NO_EPOCH
+            for component, slot, epoch in zip(components, slots, epochs, strict=True)
+        ]
+
+    async def check_writable(self) -> None:
+        """See :class:`StateStore`."""
+        await self.continuity.check_writable()
+
+    # Reading
+
+    async def load(self, address: Address) -> tuple[int, bytes]:
+        """See :class:`StateStore`."""
+        return await self._loads.submit((address.component, address.key))
+
+    async def _load_group(self, requests: list[_Columns]) -> list[tuple[int, bytes]]:
+        results = [(0, b"")] * len(requests)
+        for number, version, head in await self._select("load", *zip(*requests, strict=True)):
+            results[number - 1] = (version, head)
+        return results
+
+    async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
+        """See :class:`StateStore`."""
+        return await self._gets.submit((*_entry_prefix(address, kind), name))
+
+    async def _get_group(self, requests: list[_Columns]) -> list[Entry | None]:
+        results: list[Entry | None] = [None] * len(requests)
+        for number, value, due in await self._select("get", *zip(*requests, strict=True)):
+            _, _, kind, _, name = requests[number - 1]
+            results[number - 1] = Entry(kind, name, value, due)
+        return results
+
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        return await self._scans.submit((*_entry_prefix(address, kind), start, end, limit), size=100 * limit)
+
+    async def _scan_group(self, requests: list[_Columns]) -> list[list[Entry]]:
+        results: list[list[Entry]] = [[] for _ in requests]
+        for number, name, value, due in await self._select("scan", *zip(*requests, strict=True)):
+            results[number - 1].append(Entry(requests[number - 1][2], name, value, due))
+        return results
+
+    async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
+        """See :class:`StateStore`."""
+        return [
+            Entry(kind, *row)
+            for row in await self._select("scan_back", *_entry_prefix(address, kind), start, end, limit)
+        ]
+
+    async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
+        """See :class:`StateStore`."""
+        return [key for (key,) in await self._select("keys", component, start, limit)]
+
+    async def entries(
+        self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
+    ) -> list[Row]:
+        """See :class:`StateStore`."""
+        start = (b"", "", b"") if after is None else (after.key, _encode_slot(after.slot), after.name + b"\0")
+        end = (b"\xff" * 1025, "")  # after the longest key
+        if of is not None:
+            end = (of.key, _entry_prefix(of, kind)[3])
+            start = max(start, (*end, b""))
+        rows = await self._select("list", component, kind, *start, *end, limit)
+        return [Row(component, key, kind, _decode_slot(slot), *rest) for key, slot, *rest in rows]
+
+    async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
+        """See :class:`StateStore`. The entries come in the order of their times."""
+        last = (b"", "", b"", -math.inf)
+        while True:
+            rows = await self._select("due", slot_id[0], _encode_slot(slot_id[1]), until, DUE_PAGE_ROWS, *last)
+            for row in rows:
+                yield Due(*row)
+            if len(rows) < DUE_PAGE_ROWS or rows[-1]["due"] > until:
+                return
+            last = rows[-1]
+
+    # Indexes
+
+    async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
+        """See :class:`IndexStore`."""
+        rows = await self._select("search", range.component, range.index, range.start, range.end, limit, reverse)
+        seal = rows.pop()[0] if rows and rows[-1][1] is None else b""
+        return [Match(*row) for row in rows], seal
+
+    async def count(self, range: IndexRange) -> tuple[int, bytes]:
+        """See :class:`IndexStore`."""
+        [(count, seal)] = await self._select("count_indexed", range.component, range.index, range.start, range.end)
+        return count, seal
+
+    async def seal(self, component: str, index: str, seal: bytes) -> None:
+        """See :class:`IndexStore`."""
+        async with self._upkeep:
+            await self.continuity.write("seal", "upkeep", lambda: (component, index, seal))
+
+    # Writing
+
+    async def purge(self, now: float) -> None:
+        """Delete the tombstones that are an hour old at ``now``. Each still names its key, and may never see a
+        commit."""
+        deleted = PURGE_ROWS
+        while deleted == PURGE_ROWS:
+            async with self._upkeep:
+                deleted = await self.continuity.write("purge", "upkeep", lambda: (now, PURGE_ROWS))
+
+    def commit(self, commit: Commit) -> asyncio.Future[int]:
+        """See :class:`StateStore`."""
+        address = commit.address
+        size = largest = len(commit.head or b"")
+        for entry in commit.entries:
+            length = len(entry.value or b"")
+            largest = max(largest, length)
+            size += 100 + len(address.key) + len(entry.name) + length
+        if largest <= self.value_max and size <= COMMIT_BYTES_MAX and len(commit.entries) <= self.entries_max:
+            return self._lanes[hash(address.slot) % LANES].submit(commit, (address.component, address.key), size)
+        refusal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        refusal.set_exception(
+            LimitExceeded(
+                f"a commit of {size} bytes and {len(commit.entries)} entries is too large: the limits are "
+                f"{self.value_max} bytes for a value, {COMMIT_BYTES_MAX} bytes in all, and {self.entries_max} entries"
+            )
+        )
+        return refusal
+
+    async def _commit_group(self, lane: str, commits: list[Commit]) -> list[int | Moved]:
+        now = time.time_ns() // 1000 * 2  # keeps versions growing after a tombstone is gone
+        heads: list[_Columns] = []
+        results: list[int | Moved] = []
+        for index, commit in enumerate(commits):
+            address, version, head = commit.address, commit.version, commit.head
+            new_version = version if head is None else max(now, (version | 1) + 1) + bool(head)
+            slot = _encode_slot(address.slot)
+            heads.append((address.component, slot, address.key, commit.epoch, version, new_version, head, index))
+            results.append(new_version)
+        heads.sort()  # the order of locks
+        components, slots, keys, epochs, *columns, indexes = zip(*heads, strict=True)
+        entries = [
+            (number, *_entry_prefix(commits[index].address, entry.kind), entry.name, entry.value, entry.due)
+            for number, index in enumerate(indexes, 1)
+            for entry in commits[index].entries
+        ]
+        entry_columns = list(zip(*entries, strict=True)) if entries else [None] * 8
+
+        def arguments() -> _Columns:
+            return components, slots, keys, self._fenced(components, slots, epochs), *columns, *entry_columns
+
+        accepted = await self.continuity.write("commit", lane, arguments)
+        for index, is_accepted in zip(indexes, accepted, strict=True):
+            if not is_accepted:
+                results[index] = Moved("the slot has another owner, or the key has another version")
+        return results
+
+    # For a stopped app
+
+    async def dump(self) -> AsyncIterator[list[Row]]:
+        """See :class:`BulkStore`."""
+        for first_kind in ("head", ""):
+            last = ("", b"", first_kind, "", b"")
+            while rows := await self._select("dump", *last):
+                yield [
+                    Row(component, key, kind, _decode_slot(slot), *rest) for component, key, kind, slot, *rest in rows
+                ]
+                last = rows[-1][:5]
+        if (await self._database.fetch("SELECT to_regclass('{schema}.quorate_indexed') IS NOT NULL"))[0][0]:
+            after = ("", b"")
+            while rows := await self._select("dump_indexed", *after):
+                yield [
+                    Row(component, place[size:], "index", None, place[:size], b"") for component, place, size in rows
+                ]
+                after = rows[-1][:2]
+
+    async def restore(self, rows: Sequence[Row]) -> None:
+        """See :class:`BulkStore`."""
+        values = [
+            (row.component, row.key, row.kind, _encode_slot(row.slot), row.name, row.value, row.due) for row in rows
+        ]
+        if values:
+            await self._select("restore", *zip(*values, strict=True))
+
+
+def _entry_prefix(address: Address, kind: Kind) -> tuple[str, bytes, str, str]:
+    return address.component, address.key, kind, _encode_slot(address.slot) if kind in TIMED else ""
+
+
+def _encode_slot(slot: Slot | None) -> str:
+    """
+    >>> _encode_slot(17), _encode_slot("17"), _encode_slot(None)
+    ('17', '@17', '')
+    """
+    return str(slot) if isinstance(slot, int) else "" if slot is None else f"@{quote(slot)}"
+
+
+def _decode_slot(text: str) -> Slot | None:
+    return unquote(text[1:]) if text.startswith("@") else int(text) if text else None

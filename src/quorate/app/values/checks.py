@@ -1,0 +1,175 @@
+"""Encodes values only if they can be read back as they are; see :mod:`fidelity` for what counts as a change."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import functools
+import types
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, Union, final, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from quorate.app.values.annotations import class_of, is_record, members, name_of
+from quorate.app.values.codec import Codec
+from quorate.app.values.fidelity import (
+    SCALARS,
+    contents,
+    find_changes,
+    has_defaultdict,
+    has_moved_keys,
+    has_untyped_parts,
+    is_equal,
+    may_change,
+)
+
+__all__ = ["DECODING_ERRORS", "Checks"]
+
+DECODING_ERRORS: Final = (msgspec.DecodeError, TypeError, NameError)
+"""The errors raised for invalid data, and for a type that has no decoder."""
+_BUILT_IN: Final = (dict, list, tuple, set, frozenset)
+
+
+def _with_structs(annotation: Any, outer: tuple[Any, ...] = ()) -> Any:
+    """Return a type that accepts the same data, with structs for plain dataclasses: they decode much faster."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin in (Union, types.UnionType):
+        return Union[tuple(_with_structs(member, outer) for member in arguments)]  # noqa: UP007
+    if origin in (list, tuple) and arguments:
+        return origin[tuple(_with_structs(item, outer) for item in arguments)]
+    if origin is dict and arguments:
+        return origin[arguments[0], _with_structs(arguments[1], outer)]
+    is_plain = origin is None and dataclasses.is_dataclass(annotation) and not hasattr(annotation, "__post_init__")
+    if not is_plain or annotation in outer or hasattr(annotation, "__orig_bases__"):
+        return annotation
+    hints = get_type_hints(annotation, include_extras=True)
+    fields: list[Any] = [
+        (field.name, _with_structs(hints[field.name], (*outer, annotation)))
+        + (() if field.default is field.default_factory is dataclasses.MISSING else (None,))
+        for field in dataclasses.fields(annotation)
+    ]
+    return msgspec.defstruct(name_of(annotation), fields, kw_only=True, gc=False)
+
+
+@final
+class _Reader:
+    """Reads values back as one type."""
+
+    def __init__(self, codec: Codec, annotation: Any, decoder: msgspec.msgpack.Decoder[Any] | None = None) -> None:
+        self._codec = codec
+        self._annotation = annotation
+        self._decode = (decoder or codec.decoder(annotation)).decode
+        self._may_change = may_change(annotation)
+        self._is_exact = not self._may_change and not has_untyped_parts(annotation)
+        self._trusts_equality = not has_defaultdict(annotation)
+        self.classes: Final = [class_of(kind) for kind in members(annotation)]
+        if self._is_exact and decoder is None:
+            with contextlib.suppress(TypeError, ValueError, NameError):  # such as a field name that structs reserve
+                structs = _with_structs(annotation)
+                if codec.adapt(structs) is structs:  # or else pydantic decodes it, which does not know structs
+                    self._decode = codec.decoder(structs).decode
+
+    def check(self, value: Any, data: bytes) -> tuple[bytes, bool]:
+        """Return the bytes of a value, and whether there is nothing left to check.
+
+        Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
+        """
+        decoded = self._decode(data)
+        if self._is_exact:  # comparing dataclasses takes longer than decoding them
+            return data, True
+        is_same = is_equal(value, decoded)
+        if not self._may_change or (is_same and self._trusts_equality):
+            return data, is_same
+        if not is_same and has_moved_keys(value):
+            data = self._codec.encode(copy.deepcopy(value))  # the copy is built in the visible order
+            decoded = self._decode(data)
+        for change in find_changes(value, decoded, self._annotation):
+            raise ValueError(change)
+        return data, is_same
+
+
+@final
+class Checks:
+    """The checks of one codec."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self._encode = codec.encode
+        self._cached_reader = functools.lru_cache(maxsize=1024)(functools.partial(_Reader, codec))
+
+    def _reader(self, annotation: Any) -> _Reader:
+        try:
+            return self._cached_reader(annotation)
+        except TypeError:  # Annotated with unhashable metadata
+            return _Reader(self._codec, annotation)
+
+    def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
+        """Return the encoder for arguments or results of a type. For most types it has nothing to check."""
+        if not may_change(annotation):
+            return self._encode
+        reader = _Reader(self._codec, annotation, decoder)
+
+        def encode(value: Any) -> bytes:
+            data = self._encode(value)
+            if type(value) is msgspec.Raw:  # a result that has been checked
+                return data
+            try:
+                return reader.check(value, data)[0]
+            except msgspec.DecodeError:  # the receiver reports that, unless its version of the type can read it
+                return data
+
+        return encode
+
+    def encode_untyped(self, value: Any) -> bytes:
+        """Encode a value as the only argument of a function whose annotation is not known here."""
+        data = self._encode(value)
+        if is_record(type(value)):
+            with contextlib.suppress(*DECODING_ERRORS):  # the function may declare a type that can read it
+                data = self._reader(type(value)).check(value, data)[0]
+        return self._encode((msgspec.Raw(data),))
+
+    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
+        """Return the bytes of a value to be stored, and the reason if the ``expected`` type cannot read them.
+
+        Raises one of ENCODING_ERRORS if a class in the value cannot read its own instance, or would change it.
+        """
+        data, cls, misfit = self._encode(value), type(value), ""
+        if cls in SCALARS and (cls is expected or expected is Any):
+            return data, ""
+        if expected is not Any:
+            try:
+                reader = self._reader(expected)
+                data, is_done = reader.check(value, data)
+                if is_done and (cls in reader.classes or not is_record(cls)):
+                    return data, ""
+            except DECODING_ERRORS as error:
+                misfit = str(error)
+        return self._check_own_types(value, data), misfit
+
+    def _check_own_types(self, value: Any, data: bytes) -> bytes:
+        if is_record(type(value)):
+            return self._check_as(type(value), type(value), value, data)
+        groups: dict[type, list[Any]] = {}
+        for part in contents(value, into_records=False):
+            if type(part) not in _BUILT_IN:
+                groups.setdefault(type(part), []).append(part)
+        has_moved = OrderedDict in groups and has_moved_keys(value)
+        for cls, group in groups.items():
+            if is_record(cls) or self._codec.is_custom(cls):
+                encoded = self._encode(group)
+                has_moved |= self._check_as(cls, list[cls], group, encoded) != encoded  # type: ignore[valid-type]
+        return self._encode(copy.deepcopy(value)) if has_moved else data
+
+    def _check_as(self, cls: type, annotation: Any, value: Any, data: bytes) -> bytes:
+        try:
+            data, is_done = self._reader(annotation).check(value, data)
+        except DECODING_ERRORS as error:
+            raise ValueError(
+                f"{error}; {name_of(cls)} could not read this value back: correct the value or the annotation"
+            ) from None
+        if not is_done:  # a field of type Any may hold a model
+            self._codec.encode_validated(value)
+        return data

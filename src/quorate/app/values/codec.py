@@ -1,0 +1,276 @@
+"""The codec of an app: arguments, results, state and broadcasts as MessagePack.
+
+msgspec handles the types that it knows, so their bytes never depend on what an app declares. It asks this module about
+the others: classes with a converter from ``app.codec()``, and pydantic models.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import uuid
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, final, get_args, get_origin
+
+import msgspec
+
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.values.annotations import class_of, members
+from quorate.app.values.fidelity import SCALARS, find_changes
+from quorate.errors import ConfigError
+from quorate.mapping import models
+
+__all__ = ["Codec", "custom_classes"]
+
+_DICTS: Final = (Counter, OrderedDict, defaultdict)
+_ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
+"""msgspec never asks how to encode a subclass of these, but it does ask how to decode one."""
+
+
+class _Converter(NamedTuple):
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
+
+
+class _StandIn(type):
+    """Takes the place of an annotation that only pydantic can decode, such as a union of models."""
+
+    annotation: Any
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks the result of its hook
+
+
+@final
+class Codec:
+    """Encodes values, and decodes them into their annotated types."""
+
+    def __init__(self) -> None:
+        self._converters: dict[type, _Converter] = {}
+        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain).encode
+        self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
+        """Also validates models, because one that was changed in place might never be readable again."""
+        self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
+
+    def register(self, cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> None:
+        """Add the converter of a class and its subclasses. Raises ConfigError."""
+        if not (isinstance(cls, type) and callable(encode) and callable(decode)):
+            raise ConfigError(f"invalid codec for {cls!r}: expected a class and two functions")
+        if cls in self._converters or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
+            raise ConfigError(f"{cls.__name__} has an encoding already: remove this call of app.codec()")
+        if issubclass(cls, _ENCODED_WITH_SUBCLASSES):
+            base = next(base.__name__ for base in _ENCODED_WITH_SUBCLASSES if issubclass(cls, base))
+            raise ConfigError(
+                f"{cls.__name__} is always encoded as its base class {base}, so app.codec() cannot convert it: "
+                f"annotate such values as {base}, or wrap them in another class"
+            )
+        self._converters[cls] = _Converter(encode, decode)
+
+    def check(self, annotation: Any) -> None:
+        """Raise TypeError if values of a type cannot be sent."""
+        for cls in custom_classes(self.adapt(annotation)):
+            if self._converter(cls) is not None or cls in _DICTS:
+                continue
+            if not (isinstance(cls, _StandIn) or models.is_pydantic(cls)):
+                raise TypeError(
+                    f"{cls.__name__} cannot be encoded: use a dataclass, a msgspec.Struct or a pydantic 2 model, or "
+                    f"declare app.codec({cls.__name__}, encode=..., decode=...)"
+                )
+            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _StandIn) else cls):
+                raise TypeError(
+                    f"{cls.__name__} contains {opaque}, which pydantic cannot encode: annotate the field with "
+                    "a PlainSerializer and a PlainValidator"
+                )
+
+    # Encoding
+
+    def _converter(self, cls: type) -> _Converter | None:
+        return next((self._converters[base] for base in getattr(cls, "__mro__", ()) if base in self._converters), None)
+
+    def is_custom(self, cls: type) -> bool:
+        """Return whether a converter or pydantic encodes a class."""
+        return self._converter(cls) is not None or models.is_pydantic(cls)
+
+    def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
+        converter = self._converter(type(value))
+        if converter is None and not models.is_pydantic(type(value)):
+            raise TypeError(f"objects of type {type(value).__name__} have no encoding; see app.codec()")
+        with _as_value_error():
+            return models.dump(value, omit) if converter is None else converter.encode(value)
+
+    def _to_valid_plain(self, value: Any) -> msgspec.Raw:
+        data = self.encode(value)
+        copy = self.from_plain(type(value), msgspec.msgpack.decode(data))
+        if self._converter(type(value)) is None:
+            for change in find_changes(value, copy, type(value)):
+                raise ValueError(change)
+        return msgspec.Raw(data)
+
+    # Decoding
+
+    def adapt(self, annotation: Any) -> Any:
+        """Return the form of an annotation that is passed to msgspec."""
+        named = [cls for cls in _named_classes(annotation) if models.is_pydantic(cls)]
+        if not named:
+            return annotation
+        with contextlib.suppress(TypeError):  # msgspec refuses a union of classes that it does not know
+            unknown = [cls for cls in custom_classes(annotation) if cls in named and not self._converter(cls)]
+            if all(map(models.is_model, unknown)):
+                return annotation
+        return _StandIn(str(annotation), (), {"annotation": annotation})
+
+    def from_plain(self, annotation: Any, data: Any) -> Any:
+        """Build a value of a type that msgspec does not know. msgspec refuses a result of another type."""
+        cls = get_origin(annotation) or annotation
+        with _as_value_error():
+            if isinstance(cls, _StandIn):
+                return models.validate(cls.annotation, data)
+            if (converter := self._converter(cls)) is not None:
+                return data if isinstance(data, cls) else converter.decode(data)
+            if cls in _DICTS:
+                return self._build_dict(cls, get_args(annotation), data)
+            return models.validate(annotation, data) if models.is_pydantic(cls) else data
+
+    def _build_dict(self, cls: Any, arguments: tuple[Any, ...], data: Any) -> Any:
+        key, item = (*arguments, Any, Any)[:2]
+        items = self.decode(self.encode(data), dict[key, item])  # type: ignore[valid-type]
+        return defaultdict(_factory_of(item), items) if cls is defaultdict else cls(items)
+
+    def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
+        """Return a decoder for a type."""
+        return msgspec.msgpack.Decoder(self.adapt(type), dec_hook=self.from_plain)
+
+    def decode(self, data: msgspec.Raw | bytes, type: Any = Any) -> Any:
+        """Decode one value."""
+        return self.decoder_for(type).decode(data)
+
+    def decoder_for(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
+        """Return a cached decoder for a type."""
+        try:
+            return self._cached_decoder(type)
+        except TypeError:  # Annotated with unhashable metadata
+            return self.decoder(type)
+
+    def convert(self, value: Any, type: Any) -> Any:
+        """Convert plain lists, dicts and numbers into a type."""
+        return msgspec.convert(value, self.adapt(type), dec_hook=self.from_plain)
+
+    # Comparing
+
+    def digest(self, value: Any, omit: models.Omit = models.is_excluded) -> bytes:
+        """Return a short digest that is the same in every process, although the order of a set is not.
+
+        Digests are stored, so a value's digest must never change. ``omit`` leaves out fields inside models.
+        """
+        return hashlib.blake2b(self.encode(self._canonical(value, omit)), digest_size=8).digest()
+
+    def _canonical(self, value: Any, omit: models.Omit) -> Any:
+        """Sort sets and dicts by their bytes. msgspec would sort with ``<``, which does not order all values."""
+        if type(value) in SCALARS:
+            return value
+        if isinstance(value, (list, tuple)):
+            return [self._canonical(item, omit) for item in value]
+        if isinstance(value, (dict, set, frozenset)):
+            items = value.items() if isinstance(value, dict) else value
+            return sorted(self.encode(self._canonical(item, omit)) for item in items)
+        if (fields := _fields_of(value)) is not None:
+            return self._canonical(fields, omit)
+        if self.is_custom(type(value)):
+            plain = self._to_plain(value, omit)
+            return value if plain is value else self._canonical(plain, omit)
+        return value
+
+    def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
+        """Return the fields of a stored value that are lost if it is read as ``type`` and replaced by ``new``."""
+        try:
+            kept = self.encode(self.decode(stored, type))
+        except (msgspec.DecodeError, *ENCODING_ERRORS):
+            return []
+        if kept == bytes(stored):
+            return []
+        with contextlib.suppress(msgspec.DecodeError, TypeError):  # keys of a dict may need their type
+            old = self.decode(stored)
+            return sorted(set(_missing(old, self.decode(kept))) & set(_missing(old, self.decode(new))))
+        return []
+
+
+def custom_classes(annotation: Any) -> Iterator[type]:
+    """Yield the classes in an annotation, at any depth, that msgspec cannot decode by itself."""
+    nodes: list[Any] = [root := msgspec.inspect.type_info(annotation)]
+    seen = {id(root)}  # types may be recursive
+    while nodes:
+        node = nodes.pop()
+        if isinstance(node, msgspec.inspect.CustomType):
+            cls = get_origin(node.cls) or node.cls
+            if isinstance(cls, type) and not _accepts_plain_data(cls):
+                yield cls
+        elif isinstance(node, (tuple, msgspec.inspect.Type, msgspec.inspect.Field)):
+            parts = node if isinstance(node, tuple) else msgspec.structs.astuple(node)
+            nodes += [part for part in parts if id(part) not in seen]
+            seen.update(map(id, parts))
+
+
+def _factory_of(annotation: Any) -> Callable[[], Any] | None:
+    """Return the factory of a ``defaultdict`` whose values have this type. Functions cannot be stored."""
+    kind, *others = members(annotation)
+    cls = class_of(kind)
+    if others or cls is Any or not isinstance(cls, type):
+        return None
+    return functools.partial(cls, _factory_of((Any, *get_args(kind))[-1])) if cls is defaultdict else cls
+
+
+def _accepts_plain_data(cls: type) -> bool:
+    """Return whether plain data is an instance of a class, as it is of ``object`` and ``Iterable``."""
+    try:
+        return any(issubclass(plain, cls) for plain in (*SCALARS, list, dict))
+    except TypeError:  # a Protocol
+        return False
+
+
+def _named_classes(annotation: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
+    """Yield the classes in an annotation, expanding ``type X = ...``. ``aliases`` are already being expanded."""
+    yield (origin := get_origin(annotation) or annotation)
+    if type(origin).__name__ == "TypeAliasType" and origin not in aliases:  # typing_extensions has its own class
+        yield from _named_classes(origin.__value__, (*aliases, origin))
+    for argument in get_args(annotation):
+        yield from _named_classes(argument, aliases)
+
+
+def _fields_of(value: Any) -> dict[Any, Any] | None:
+    """Return the fields of a struct, a dataclass or an attrs class."""
+    tag = {}
+    if isinstance(value, msgspec.Struct):
+        names, config = list(value.__struct_fields__), value.__struct_config__
+        tag = {config.tag_field: config.tag} if config.tag_field else {}
+    elif dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value)]
+    elif hasattr(value, "__attrs_attrs__"):
+        names = [field.name for field in value.__attrs_attrs__]
+    else:
+        return None
+    return tag | {name: item for name in names if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET}
+
+
+def _missing(old: Any, new: Any) -> Iterator[str]:
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name, item in old.items():
+            yield from _missing(item, new[name]) if name in new else [str(name)]
+    elif isinstance(old, list) and isinstance(new, list):
+        if len(old) > len(new):  # a struct with array_like=True
+            yield f"number {len(new) + 1}"
+        for pair in zip(old, new, strict=False):
+            yield from _missing(*pair)
+
+
+@contextlib.contextmanager
+def _as_value_error() -> Iterator[None]:
+    """Turn the errors of converters and validators into ValueError, to which msgspec adds the position."""
+    try:
+        yield
+    except (TypeError, ValueError):
+        raise
+    except Exception as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error

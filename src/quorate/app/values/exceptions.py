@@ -1,0 +1,311 @@
+"""Exceptions of user code. Declared ones reach the caller with their own class, and all others as ``CallFailed``."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+import inspect
+import logging
+import math
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, timedelta
+from datetime import time as time_of_day
+from decimal import Decimal
+from typing import Any, Final, cast, final, get_type_hints
+from uuid import UUID
+
+import msgspec
+
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.values.checks import DECODING_ERRORS
+from quorate.app.values.codec import Codec
+from quorate.app.values.fidelity import SCALARS, contents, is_equal
+from quorate.errors import (
+    AccessDenied,
+    CallFailed,
+    ConfigError,
+    Indeterminate,
+    LimitExceeded,
+    Moved,
+    NoQuorum,
+    NotHappened,
+    NotLeader,
+    Overloaded,
+    QuorateError,
+    RequestTimeout,
+    Unreachable,
+    Unsupported,
+)
+from quorate.limits import VALUE_BYTES_MAX
+
+__all__ = ["Exceptions", "is_prevention"]
+
+DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
+"""The attributes of a declared exception must fit into one reply with its message, and with those of a nested call."""
+LOGGED_CHARACTERS_MAX: Final = 20_000
+"""The limit for an exception's text in the log. Writing megabytes would block the worker."""
+TRACEBACKS_PER_SECOND: Final = 10
+"""The limit per exception class. Formatting a traceback costs more than ten calls, so further errors get one line."""
+OUTAGES: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
+_VALUE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
+_NO_TEXT: Final = "(its __str__ raised too)"
+
+_log = logging.getLogger("quorate.app")
+
+
+def is_prevention(error: BaseException) -> bool:
+    """Return whether user code was prevented from doing its work, as by an outage, rather than failing itself.
+
+    That depends on where the error was raised: a program may raise Quorate's errors too, or have classes of the same
+    names.
+    """
+    if isinstance(error, CallFailed):  # of a nested call
+        return error._is_prevented or not error._has_run
+    if any(cls.__name__ == "BaseExceptionGroup" for cls in type(error).__mro__):  # Python 3.10 has only a backport
+        return all(map(is_prevention, cast(Any, error).exceptions))
+    if not (_is_outage(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
+        return False
+    if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code
+        return True
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
+    if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would fail again
+        return not isinstance(error, (RequestTimeout, LimitExceeded))
+    return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Return whether an error says that the store or another component is not available."""
+    return isinstance(error, OUTAGES) or type(error) is NotHappened
+
+
+@final
+class Exceptions:
+    """The exception classes that an app has declared with ``@app.error``."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self._outage_logged_at = -math.inf
+        self._second = 0
+        self._tracebacks: Counter[str] = Counter()
+        self._classes: dict[str, type[Exception]] = {}
+        self._plain_attributes: set[tuple[type, str]] = set()
+        self._types_of: Callable[..., dict[str, Any]] = functools.cache(_attribute_types)
+
+    def declare(self, cls: type[Exception]) -> None:
+        """Add a class. Raises ConfigError."""
+        if not (isinstance(cls, type) and issubclass(cls, Exception)) or issubclass(cls, QuorateError):
+            raise ConfigError(
+                f"@app.error cannot declare {cls!r}: expected a subclass of Exception, not of QuorateError"
+            )
+        if self._classes.setdefault(cls.__name__, cls) is not cls:
+            raise ConfigError(f"the app has an error {cls.__name__} already: rename one of them")
+
+    def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
+        """Return the failure for an exception of user code, and log it unless it is declared and has a caller.
+
+        Raises the exception again if it does not come from that code.
+        """
+        if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
+            raise error
+        name, text = type(error).__name__, _text_of(error)
+        failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
+        if isinstance(error, CallFailed):  # from a nested call; an outer caller may know its class
+            failure.__cause__, failure._declared = error.original, error._declared
+            failure._is_outage, failure._is_prevented = error._is_outage, is_prevention(error)
+        else:
+            failure._declared = self.encode(error)
+            failure._is_outage, failure._is_prevented = _is_outage(error), is_prevention(error)
+        shown = _shortened(str(failure))
+        if failure._is_outage:  # every retry of every key fails in the same way
+            if time.monotonic() >= self._outage_logged_at + 1.0:
+                self._outage_logged_at = time.monotonic()
+                _log.warning("%s", shown)
+        elif not failure._declared and self._may_log_traceback(name):
+            _log_traceback(shown, error)
+        elif not (failure._declared and has_caller):
+            _log.warning("%s", shown)
+        return failure
+
+    def _may_log_traceback(self, name: str) -> bool:
+        if (second := int(time.monotonic())) != self._second:
+            self._second = second
+            self._tracebacks.clear()
+        self._tracebacks[name] += 1
+        return self._tracebacks[name] <= TRACEBACKS_PER_SECOND
+
+    @staticmethod
+    def text_of(error: BaseException) -> str:
+        """Return the text of an exception, even if its ``__str__`` raises."""
+        return _text_of(error)
+
+    def encode(self, error: BaseException) -> bytes:
+        """Return the bytes of a declared exception, or empty bytes for any other."""
+        names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
+        if not names:
+            return b""
+        members = [member for cls in type(error).__mro__ for member in vars(cls).values()]
+        slots = [member.__name__ for member in members if _is_slot(member, error)]
+        attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
+        try:
+            hints = self._find_hints(self._classes[names[0]], error.args, attributes)
+            data = self._codec.encode(([*names, *hints], error.args, attributes))
+        except ENCODING_ERRORS as problem:
+            _warn_of_attributes(names[0], f"cannot be encoded: {problem}")
+            return b""
+        if len(data) > DECLARED_BYTES_MAX:
+            _warn_of_attributes(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
+            return b""
+        return data
+
+    def _find_hints(self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Iterator[str]:
+        """Yield ``attribute=source`` for each attribute or argument whose type does not follow from its own name.
+
+        The source is another annotated name of the class, or ``module:class``. Hints are sent in the list of class
+        names, where callers of Quorate 0.2 ignore them.
+        """
+        types = self._types_of(cls)
+        for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
+            if type(value) in SCALARS and name in attributes and types.get(name, Any) in (Any, type(value)):
+                continue
+            data, own = self._codec.encode(value), f"{type(value).__module__}:{type(value).__qualname__}"
+            for source in dict.fromkeys((name, "", *types, own)):
+                with contextlib.suppress(*DECODING_ERRORS):
+                    copy = self._codec.decode(data, _type_of(source, types))
+                    if type(copy) is type(value) and is_equal(value, copy) and _has_same_classes(value, copy):
+                        if source != name or name not in attributes:
+                            yield f"{name}={source}"
+                        break
+            else:
+                if name in attributes and (cls, name) not in self._plain_attributes:
+                    self._plain_attributes.add((cls, name))
+                    _log.warning("the attribute %s of %s arrives as plain data: annotate it", name, cls.__name__)
+
+    def restore(self, failure: CallFailed) -> Exception | None:
+        """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
+        if not failure._declared:
+            return None
+        names, args, attributes = self._codec.decode(
+            failure._declared, tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]
+        )
+        cls = next((self._classes[name] for name in names if name in self._classes), None)
+        if cls is None:
+            return None
+        try:
+            error = self._build(cls, args, attributes, dict(name.split("=", 1) for name in names if "=" in name))
+            if _text_of(error) == _NO_TEXT != failure.original.text:  # it needs an attribute that is plain data now
+                _replace_text(error, failure.original.text)
+        except Exception as problem:  # it must not hide the failure of the call
+            _warn_of_attributes(cls.__name__, f"cannot be restored: {problem}")
+            return None
+        return error
+
+    def _build(
+        self, cls: type[Exception], args: list[msgspec.Raw], attributes: dict[str, msgspec.Raw], hints: dict[str, str]
+    ) -> Exception:
+        base: Any = cls
+        while inspect.isfunction(base.__new__):  # a __new__ written in Python may need arguments
+            base = base.__base__
+        error: Exception = base.__new__(cls)
+        types = self._types_of(cls)
+        values: dict[str, Any] = {}
+
+        def decode(name: str, data: msgspec.Raw) -> Any:
+            try:
+                return self._codec.decode(data, _type_of(hints.get(name, name), types))
+            except DECODING_ERRORS:  # the attribute differs from the parameter of that name
+                return self._codec.decode(data)
+
+        for name, data in attributes.items():
+            object.__setattr__(error, name, values.setdefault(name, decode(name, data)))
+        # Without a hint, an argument that became an attribute gets its type too, so that str(error) stays the same.
+        by_data = {bytes(attributes[name]): value for name, value in values.items()}
+        arguments = [
+            by_data[bytes(data)] if str(number) not in hints and bytes(data) in by_data else decode(str(number), data)
+            for number, data in enumerate(args)
+        ]
+        object.__setattr__(error, "args", tuple(arguments))
+        return error
+
+
+def _replace_text(error: Exception, text: str) -> None:
+    """Move an error to a subclass of the same name whose ``str()`` is a given text."""
+    cls = type(error)
+    namespace = {"__str__": lambda _: text, "__slots__": (), "__module__": cls.__module__}
+    object.__setattr__(error, "__class__", type(cls.__name__, (cls,), namespace))
+
+
+def _warn_of_attributes(name: str, problem: str) -> None:
+    _log.warning("%s arrives as CallFailed, because its attributes %s", name, problem)
+
+
+def _is_slot(member: Any, error: BaseException) -> bool:
+    """Return whether a member of a class is one of its ``__slots__``, or a built-in one in use, such as ``errno``."""
+    if not inspect.ismemberdescriptor(member) or member.__name__.startswith("__"):
+        return False
+    return member.__objclass__.__module__ != "builtins" or getattr(error, member.__name__, None) is not None
+
+
+def _type_of(source: str, types: dict[str, Any]) -> Any:
+    """Return the type that a hint names. Nothing is imported, and only enums and built-in values are looked up."""
+    module, colon, path = source.partition(":")
+    if not colon:
+        return types.get(source, Any)
+    cls: Any = functools.reduce(
+        lambda outer, name: getattr(outer, name, None), path.split("."), sys.modules.get(module)
+    )
+    return cls if isinstance(cls, enum.EnumMeta) or any(cls is known for known in _VALUE_CLASSES) else Any
+
+
+def _has_same_classes(value: Any, copy: Any) -> bool:
+    """Return whether equal values also have the same classes. An ``IntEnum`` member equals its number."""
+    ours, theirs = (Counter(map(type, contents(one, into_records=False))) for one in (value, copy))
+    return ours == theirs
+
+
+def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
+    """Return the annotations of a class, of the parameters of its constructors, and of its properties."""
+    types: dict[str, Any] = {}
+    for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):
+        with contextlib.suppress(NameError, TypeError):  # such attributes arrive as plain values
+            types.update(get_type_hints(annotated))
+    for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
+        with contextlib.suppress(NameError, TypeError, KeyError):
+            types.setdefault(name, get_type_hints(member.fget)["return"])
+    return types
+
+
+def _can_be_ctrl_c() -> bool:
+    return (
+        threading.current_thread() is threading.main_thread()
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    )
+
+
+def _log_traceback(message: str, error: BaseException) -> None:
+    if not _log.isEnabledFor(logging.WARNING):
+        return
+    pieces = traceback.format_exception(error)
+    if max(map(len, pieces)) <= LOGGED_CHARACTERS_MAX:
+        _log.warning("%s", message, exc_info=error)
+    else:  # with `exc_info`, the handler would write the whole text of the error and of its causes
+        _log.warning("%s\n%s", message, "\n".join(_shortened(piece.rstrip("\n")) for piece in pieces))
+
+
+def _shortened(text: str) -> str:
+    rest = len(text) - LOGGED_CHARACTERS_MAX
+    return text if rest <= 0 else f"{text[:LOGGED_CHARACTERS_MAX]}... ({rest:,} more characters)"
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return _NO_TEXT

@@ -1,0 +1,240 @@
+"""Finds the arguments, and the fields of arguments, that another version of a method would drop.
+
+Only the sender knows whether such a value is its default, and so may be dropped. Each call and message therefore
+carries the *signature* of the sender's method: a hash of its parameters and fields, and their defaults. A receiver with
+the same signature has nothing to check.
+"""
+
+from __future__ import annotations
+
+import binascii
+import contextlib
+import enum
+import hashlib
+import inspect
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
+from quorate.app.values.codec import Codec
+from quorate.app.values.fidelity import SCALARS, is_equal
+from quorate.mapping import models
+
+__all__ = ["dropped_arguments", "signature_of"]
+
+DEFAULT_BYTES_MAX: Final = 256
+"""A longer default is ignored, because it would be sent with every call."""
+_SET: Final = 1
+"""The extension type of a default that is a set. Its items are sorted, because each process has its own order."""
+_PLAIN_MODULES: Final = ("builtins", "collections", "datetime", "decimal", "fractions", "pathlib")
+
+
+class _Entry(NamedTuple):
+    """A field in a signature: its encoded default or nothing, and the numbers of the records that it may contain."""
+
+    default: bytes
+    records: Sequence[int] = ()
+
+
+class _Record(NamedTuple):
+    """A class in a signature. ``keys`` has two bytes for each field, and is None if the class may send any key."""
+
+    entries: dict[str | int, _Entry]
+    keys: bytes | None
+
+    def may_send(self, key: str | int) -> bool:
+        return self.keys is None or _checksum(key) in {self.keys[at : at + 2] for at in range(0, len(self.keys), 2)}
+
+
+_decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
+
+
+def signature_of(parameters: Sequence[Field], codec: Codec) -> bytes:
+    """Return the signature of a method. Its first record is the list of parameters."""
+    if not parameters:
+        return b""
+    annotations: list[Any] = [None]
+    records: list[_Record] = []
+    while len(records) < len(annotations):
+        annotation, entries = annotations[len(records)], dict[str | int, _Entry]()
+        for field in fields_of(annotation) if records else parameters:
+            inner = _records_in(field.annotation)
+            annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
+            entries[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
+        is_open = not records or _is_open(annotation)
+        records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
+    digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
+    # A required field matters only if it leads to a record, or if another member of a union has a default by its name.
+    optional = {key for record in records for key, entry in record.entries.items() if entry.default}
+    needed = [
+        _Record({key: entry for key, entry in entries.items() if key in optional or entry.records}, keys)
+        for entries, keys in records
+    ]
+    return msgspec.msgpack.encode((digest, needed if needed[0].entries else []))
+
+
+def _checksum(key: str | int) -> bytes:
+    return binascii.crc_hqx(str(key).encode(), 0).to_bytes(2, "big")
+
+
+def _is_open(cls: Any) -> bool:
+    """Return whether a record may send keys other than its field names."""
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    return config.get("extra") == "allow" or bool(decorators and decorators.model_serializers)
+
+
+def _records_in(annotation: Any) -> list[Any]:
+    kinds = [kind for place, _ in parts(annotation, into_records=False) for kind in place]
+    return [kind for kind in kinds if is_record(class_of(kind)) and not _is_root_model(kind)]
+
+
+def _is_root_model(cls: Any) -> bool:
+    return bool(getattr(cls, "__pydantic_root_model__", False))
+
+
+def _encode_default(field: Field, codec: Codec) -> bytes:
+    data = b""
+    with contextlib.suppress(Exception):  # the factory may raise, or the default may have no encoding
+        default = field.factory() if field.factory and _is_constant(field.factory) else field.default
+        if default is not NO_DEFAULT:
+            try:
+                data = codec.encode(default)
+            except ENCODING_ERRORS:  # such as a path in a model
+                data = codec.encode(models.dump(default))
+            if isinstance(default, (set, frozenset)):
+                data = _encode_set(msgspec.msgpack.decode(data))
+    return data if len(data) <= DEFAULT_BYTES_MAX else b""
+
+
+def _encode_set(items: list[Any]) -> bytes:
+    return msgspec.msgpack.encode(msgspec.msgpack.Ext(_SET, b"".join(sorted(map(msgspec.msgpack.encode, items)))))
+
+
+def _is_constant(factory: Callable[..., Any]) -> bool:
+    """Return whether a factory can be called without effects: ``list`` or ``lambda: ["a"]``, but not ``uuid4``."""
+    if inspect.isfunction(factory):
+        constructors = [factory.__globals__.get(name, dict) for name in factory.__code__.co_names]
+        return not factory.__closure__ and all(map(_is_constructor, constructors)) and not _has_attributes(factory)
+    return _is_constructor(factory)
+
+
+def _has_attributes(function: Any) -> bool:
+    """Return whether a function uses any attribute other than a member of an enum."""
+    names, known = function.__code__.co_names, function.__globals__ | function.__builtins__
+    members = {
+        member for name in names if isinstance(known.get(name), enum.EnumMeta) for member in known[name].__members__
+    }
+    return any(name not in known and name not in members for name in names)
+
+
+def _is_constructor(cls: Any) -> bool:
+    if is_record(cls):
+        return all(_is_constant(field.factory) for field in fields_of(cls) if field.factory)
+    return isinstance(cls, enum.EnumMeta) or (isinstance(cls, type) and cls.__module__.split(".")[0] in _PLAIN_MODULES)
+
+
+def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
+    """Return the parts of ``data`` that are missing from the decoded ``arguments``, except the sender's defaults."""
+    records = _decode(signature)[1] if signature else []
+    sender = _Sender(records, records[:1])
+    dropped: list[str] = []
+    for position, raw in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
+        try:
+            sent = msgspec.msgpack.decode(raw)
+        except (msgspec.DecodeError, TypeError):  # a dict whose keys are records
+            sent = raw
+        if position < len(arguments):
+            dropped += _dropped(arguments[position], sent, sender.inside(position), names[position])
+        elif not sender.may_drop(position, sent):
+            dropped.append(f"argument number {position + 1}")
+    return list(dict.fromkeys(dropped))
+
+
+class _Sender(NamedTuple):
+    """The records of a signature, and those that the sender may have put at one place of its arguments."""
+
+    records: list[_Record]
+    here: list[_Record]
+
+    def inside(self, key: str | int) -> _Sender:
+        numbers = {number for entries, _ in self.here if key in entries for number in entries[key].records}
+        return _Sender(self.records, [self.records[number] for number in numbers])
+
+    def may_drop(self, key: str | int, sent: Any) -> bool:
+        """Return whether a value is the sender's default, or one that the sender drops too, like a subclass's field."""
+        if self.here and not any(record.may_send(key) for record in self.here):
+            return True
+        defaults = [entries[key].default for entries, _ in self.here if key in entries]
+        return bool(defaults) and all(_is_same(sent, default) for default in defaults)
+
+
+def _is_same(sent: Any, default: bytes) -> bool:
+    if msgspec.msgpack.encode(sent) == default or (isinstance(sent, list) and _encode_set(sent) == default):
+        return True  # NaN is not equal to itself
+    try:
+        return bool(sent == msgspec.msgpack.decode(default))
+    except (msgspec.DecodeError, TypeError):  # there is no default
+        return False
+
+
+def _dropped(value: Any, sent: Any, sender: _Sender, path: str) -> Iterator[str]:
+    if type(sent) in SCALARS:
+        return
+    if _is_root_model(value):
+        yield from _dropped(value.root, sent, sender, path)
+    elif is_record(type(value)) and isinstance(sent, (dict, list)):
+        yield from _dropped_fields(value, sent, sender, path)
+    elif isinstance(value, dict) and isinstance(sent, dict):
+        is_converted = not any(key in sent for key in value) and len(value) == len(sent)  # keys such as a UUID
+        items = dict(zip(sent, value.values(), strict=True)) if is_converted else value
+        for key, item in sent.items():
+            if key in items:  # of a dict, or of a TypedDict
+                inner = sender.inside(key)
+                yield from _dropped(items[key], item, inner if inner.here else sender, path)
+            elif len(value) < len(sent) and not sender.may_drop(key, item):
+                yield f"{path}.{key}"
+    elif isinstance(value, (list, tuple, deque, set, frozenset)) and isinstance(sent, list) and value:
+        # A set has another order, and may have merged items that differ only in a dropped field.
+        is_set = isinstance(value, (set, frozenset))
+        for position, item in enumerate(sent):
+            if is_set:
+                yield from min((list(_dropped(one, item, sender, path)) for one in _samples(value)), key=len)
+            elif len(value) == len(sent):
+                yield from _dropped(value[position], item, sender, path)  # type: ignore[index]
+
+
+def _samples(items: Any) -> list[Any]:
+    return list({type(item): item for item in items}.values())
+
+
+def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sender, path: str) -> Iterator[str]:
+    fields = {field.key: field.name for field in fields_of(type(value))}
+    kept = set(getattr(value, "__pydantic_extra__", None) or ())
+    if isinstance(value, msgspec.Struct) and (config := value.__struct_config__).tag is not None:
+        kept.add(0 if config.array_like else config.tag_field)
+    for key, item in sent.items() if isinstance(sent, dict) else enumerate(sent):
+        if key in fields:
+            yield from _dropped(getattr(value, fields[key], None), item, sender.inside(key), f"{path}.{fields[key]}")
+        elif key not in kept and not sender.may_drop(key, item) and not _is_consumed(value, sent, key):
+            yield f"{path}.{key}"
+
+
+def _is_consumed(value: Any, sent: Any, key: Any) -> bool:
+    """Return whether a validator of a model uses a field that the model does not have, such as a field's old name."""
+    if not (models.is_model(type(value)) and value.__pydantic_decorators__.model_validators):
+        return False
+    try:
+        other = models.validate(type(value), {name: sent[name] for name in sent if name != key})
+        again = models.validate(type(value), sent)
+    except (TypeError, ValueError):
+        return True
+    first, second, without = (vars(model) | (model.__pydantic_private__ or {}) for model in (value, again, other))
+    # A generated id or time differs in each validation, whatever was sent.
+    return any(
+        is_equal(item, second.get(name)) and not is_equal(item, without.get(name)) for name, item in first.items()
+    )
