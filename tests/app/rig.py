@@ -37,7 +37,7 @@ def adjust_pauses(monkeypatch):
     monkeypatch.setattr(plan, "JOIN_PAUSE_SECONDS", 0.005)
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", PATIENCE / 2)  # longer, for slow machines
     monkeypatch.setattr(reachability, "PROBE_SECONDS", 3600)
-    monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(outbox, "RETRY", q.Retry(pause=0.01))

@@ -25,10 +25,15 @@ from app.referee import Referee, value_of
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
 from quorate.app.calling.caller import HAND_OVER_SECONDS
+from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Slot
 from quorate.app.core.records.wire import Call, Failure, HandOver, Message, Reply
+from quorate.app.delivery.dispatcher import Dispatcher
+from quorate.app.delivery.inbox import Inbox
+from quorate.app.delivery.poison import PoisonDetector
+from quorate.app.delivery.reminders import Reminders
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.placement.membership import Membership
@@ -151,7 +156,10 @@ class Process:
         runtime = Runtime(app.extensions, self.loop, None, clock, None, None)
         environment = Environment(runtime, Tasks(), Deadlines(self.loop), Problems())
         storage = Storage(ClusterStore(self.client), clock, None)
-        self.host = Host(app.definitions, environment, storage, self.watcher, None, lambda definition, component: None)
+        scheduler = Dispatcher(environment, self.watcher, storage.window).scheduler
+        inbox = Inbox(self.watcher.table, PoisonDetector(lambda: self.host.is_alive(), environment.deadlines))
+        self.host = Host(app.definitions, environment, storage, None, lambda *_: None, scheduler, inbox)
+        scheduler.register(Reminders(self.host, inbox.poison), Sweeps())
         offers = {definition.name: definition.offer() for definition in app.definitions.values()}
         worker = Worker(
             self.name, f"sim:{self.name}", f"node of {self.name}", offers=offers, takes_over=not self.is_old

@@ -116,7 +116,7 @@ async def test_rows_of_deleted_keys_are_swept(rig, keys):
 @pytest.mark.slow
 @rigged
 async def test_reminders_that_are_due_at_once_are_delivered_a_few_at_a_time(rig):
-    rig.monkeypatch.setattr(dispatcher, "TURN_SECONDS", 3600)  # or more would start on a slow machine
+    rig.monkeypatch.setattr(dispatcher, "STARTING_SECONDS", 3600)  # or more would start on a slow machine
     gate, count = Gate(), 500
 
     @rig.app.sharded(slots=4)

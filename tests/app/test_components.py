@@ -334,7 +334,7 @@ def test_singletons_and_daemons_can_be_called() -> None:
 
 def test_singletons_and_daemons_are_active_without_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "RESTART_SECONDS", 0.01)
-    monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     app = q.App("unasked")
     story: list[str] = []
     collected = asyncio.Event()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -16,7 +17,7 @@ from quorate import ConfigError, InvalidArgument, Moved, NoQuorum, Overloaded, U
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.state import Inspector
 from quorate.app.core.records.head import decode_head
-from quorate.app.delivery import dispatcher, fair_queue, orphans, outbox, reminders, scheduler
+from quorate.app.delivery import dispatcher, fair_queue, orphans, outbox, reminders, scheduler, work
 from quorate.app.state import view
 from quorate.app.state.store import Address
 from quorate.testing import run_app
@@ -63,6 +64,10 @@ def count_waiting(rig):
     return rig.count_rows(*(f"timed/Sender/{slot}/message" for slot in range(4)))
 
 
+def items_in(rig, *states):
+    return [item for item in rig.worker.dispatcher.scheduler.items.values() if item.state in states]
+
+
 async def check_unrelated_work_arrives(sender, inbox):
     await sender.at("unrelated").post("Inbox", "unrelated", [1])
     await inbox.at("unrelated").plan()
@@ -71,8 +76,8 @@ async def check_unrelated_work_arrives(sender, inbox):
 
 @pytest.fixture
 def few_hints(monkeypatch):
-    for module in scheduler, fair_queue:
-        monkeypatch.setattr(module, "HINTS_MAX", 40)
+    monkeypatch.setattr(scheduler, "SCHEDULED_MAX", 40)
+    monkeypatch.setattr(fair_queue, "QUEUED_MAX", 40)
     monkeypatch.setattr(fair_queue, "RUNNING_MAX", 100)
 
 
@@ -96,13 +101,12 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     await check_unrelated_work_arrives(sender, inbox)
     await sender.at("unrelated").post("Slow", "quick", [1])
     await until(Slow.at("quick").numbers, [1])
-    chores = rig.worker.host.courier
-    sizes = [backlog.size for backlog in chores._backlogs.values()]
-    assert max(sizes) <= 40
-    assert len(chores._waiting) == sum(sizes)
-    routes = sum(backlog.running for (task, _), backlog in chores._backlogs.items() if task == "route")
-    assert routes <= dispatcher.BUDGETS["route"][1]
-    assert len(chores._running) - routes <= 4 * dispatcher.BUDGETS["message"][1] + 1
+    fair_queues = rig.worker.dispatcher._fair_queues.values()
+    assert max(fair.size for fair in fair_queues) <= 40
+    assert len(items_in(rig, "queued")) == sum(fair.size for fair in fair_queues)
+    routes = sum(fair.running for fair in fair_queues if fair.lane is work.ROUTING)
+    assert routes <= work.ROUTING.window
+    assert len(items_in(rig, "starting", "running")) - routes <= 4 * outbox.SENDING.window + 1
     gate.open()
     await until(lambda: count_waiting(rig), 0)
     received = [number for key in "abcd" for number in await Slow.at(key).numbers()]
@@ -125,10 +129,9 @@ async def test_messages_for_an_absent_component_cost_no_task_and_are_woken_by_it
     if restart:
         await rig.start()
     await check_unrelated_work_arrives(sender, inbox)
-    chores = rig.worker.host.courier
-    await until(lambda: chores.is_idle)
-    assert len(chores._waiting) <= 40
-    assert all(chore.kind == "sweep" for chore in chores.agenda._chores._rows), "nothing polls"
+    await until(lambda: rig.worker.dispatcher.is_idle)
+    assert len(items_in(rig, "queued")) <= 40
+    assert all(item.entry_kind == "sweep" for item in items_in(rig, "scheduled")), "nothing polls"
     await until(lambda: rig.count_failures("has waited for over 0.1 s: no worker hosts Absent"), 2)
     assert {line["action"] for line in (await rig.status())["failing"]} == {"send to Absent"}
     async with rig.app.run(rig.client, labels=["gpu"], ttl=PATIENCE, store=rig.store):
@@ -181,8 +184,8 @@ async def test_sweeps_leave_room_for_calls_in_a_store_that_is_behind(rig):
 
     rig.store.commit, rig.worker.clock.now = hold_sweeps, lambda: now() + 2 * 86_400
     host = rig.worker.host
-    host._storage.window.size = 256
-    host.courier.agenda.own(host.owned["Hits", 0])
+    host.storage.window.size = 256
+    rig.worker.dispatcher.scheduler.own(host.owned["Hits", 0])
     await gate.reached(100)
     assert await Other.at("a").add(1) == 2
     assert gate.arrivals < 256
@@ -243,11 +246,11 @@ async def test_more_failing_messages_than_hints_keep_their_pauses_and_all_arrive
 
     await rig.start()
     await post_from_many(sender, 100, "Flaky", [str(number) for number in range(50)])
-    await until(lambda: len(attempts) == 100 and rig.worker.host.courier.is_idle)
+    await until(lambda: len(attempts) == 100 and rig.worker.dispatcher.is_idle)
     await rig.start()
     await check_unrelated_work_arrives(sender, inbox)
     await sender.at("0").post("Flaky", "0", [100])
-    await until(lambda: rig.worker.host.courier.is_idle)
+    await until(lambda: rig.worker.dispatcher.is_idle)
     assert len(attempts) == 100, "neither a restart nor a later message shortens the pause"
     is_broken = False
     await rig.restart_after(3600)
@@ -271,7 +274,7 @@ async def test_receiver_that_cannot_be_activated_is_tried_by_one_message_at_a_ti
     await rig.start(tapped=True)
     await post_from_many(sender, 50, "Broken", "a")
     await until(lambda: len(attempts) >= 4)
-    assert len(rig.worker.host.courier._running) <= 1
+    assert len(items_in(rig, "starting", "running")) <= 1
 
     async def errors():
         return {line["error"] for line in (await rig.status())["failing"] if line["action"] == "send to Broken 'a'"}
@@ -286,9 +289,9 @@ async def test_receiver_that_cannot_be_activated_is_tried_by_one_message_at_a_ti
 @pytest.mark.parametrize("other_receiver", ["a", "b"], ids=["same receiver", "another receiver"])
 @rigged
 async def test_pair_with_many_messages_gives_way_to_one_that_waits(rig, other_receiver, monkeypatch):
-    monkeypatch.setitem(dispatcher.BUDGETS, "message", (1, 1))
+    monkeypatch.setattr(outbox, "SENDING", replace(outbox.SENDING, starting_max=1, window=1))
     monkeypatch.setattr(dispatcher, "WINDOW_MAX", 1)
-    monkeypatch.setattr(dispatcher, "TURN_SECONDS", 600)
+    monkeypatch.setattr(dispatcher, "STARTING_SECONDS", 600)
     sender, _ = declare(rig)
     gate, received = Gate(), []
 
@@ -668,7 +671,7 @@ async def test_head_forgets_cleared_maps_and_keeps_those_in_use(rig, pipeline):
 
 @rigged
 async def test_message_committed_in_a_closing_slot_does_not_block_the_receiver_of_an_earlier_one(rig, monkeypatch):
-    monkeypatch.setitem(dispatcher.BUDGETS, "message", (128, 1))
+    monkeypatch.setattr(outbox, "SENDING", replace(outbox.SENDING, window=1))
     receiving, sending = Gate(), Gate()
 
     @rig.app.sharded(slots=1)
@@ -699,4 +702,4 @@ async def test_message_committed_in_a_closing_slot_does_not_block_the_receiver_o
     receiving.open()
     await Staying.at("a").post()
     await until(Inbox.at("inbox").peek, 2)
-    await until(lambda: [backlog.running for backlog in host.courier._backlogs.values() if backlog.running], [])
+    await until(lambda: sum(fair.running for fair in rig.worker.dispatcher._fair_queues.values()), 0)

@@ -14,6 +14,7 @@ from app.stored_rows import DAY, database, hold, on_every_store, rows, store
 from quorate import CallFailed, Indeterminate
 from quorate.app.cleanup import expiry
 from quorate.app.placement.table import IMPORTED
+from quorate.app.state import scan
 from quorate.app.state.key import SlotState
 from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import run_app
@@ -101,15 +102,12 @@ async def test_write_that_races_with_expiry_is_never_lost(store, look, monkeypat
 @pytest.fixture
 def run_round(monkeypatch):
     """A function that runs a round in all slots of the newest worker. A test clock would wait for open commits."""
-    calls, schedule = [], expiry.ExpiryScan._schedule
-    monkeypatch.setattr(
-        expiry.ExpiryScan, "_schedule", lambda *arguments: calls.append(arguments) or schedule(*arguments)
-    )
+    scans, start = [], expiry.ExpiryScan.start
+    monkeypatch.setattr(expiry.ExpiryScan, "start", lambda self: scans.append(self) or start(self))
 
     def run():
-        newest, definition, _ = calls[-1]
-        newest._visits.clear()
-        return newest._round(definition)
+        scans[-1]._visits.clear()
+        return scans[-1]._round(scans[-1]._definitions[0])
 
     return run
 
@@ -292,7 +290,8 @@ async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
     async with run_app(app) as rig:
         await customer.at("anna").move("street")
         monkeypatch.setattr(expiry.ExpiryScan, "_visit", visit_and_call)
-        monkeypatch.setattr(expiry, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
+        monkeypatch.setattr(expiry, "PAGE_KEYS", 1)
+        monkeypatch.setattr(scan, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
         await rig.clock.advance(2 * expiry.FIRST_SECONDS)
         assert bool(rests) == has_calls
 

@@ -63,7 +63,7 @@ async def test_call_finds_the_stored_value_and_the_store_gets_its_room_back(rig)
         assert await Cell.at("a", timeout=PATIENCE).add(1) == total
         await until(rig.worker.host.activations, [])
     assert len(loads) >= 3
-    await until(lambda: rig.worker.host._storage.window.requests, 0)
+    await until(lambda: rig.worker.host.storage.window.requests, 0)
 
     def count_activations():
         gc.collect()
@@ -81,7 +81,7 @@ async def test_load_that_hangs_ends_with_the_deadline_of_its_call(rig):
     await time_out(lambda timeout: Cell.at("a", timeout=timeout).add(1), lambda: gate.cancellations)
     gate.open()
     assert await Cell.at("a", timeout=PATIENCE).add(10) in (10, 11)  # the last attempt may still have been running
-    await until(lambda: rig.worker.host._storage.window.requests, 0)
+    await until(lambda: rig.worker.host.storage.window.requests, 0)
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -114,7 +114,7 @@ async def test_call_takes_effect_once_if_its_slot_moves_during_the_load(rig):
     Cell = rig.app.sharded(slots=1)(type("Cell", (Plain,), {}))
     await rig.start()
     await Cell.at("first", timeout=PATIENCE).add(1)
-    store = rig.worker.host._storage.store
+    store = rig.worker.host.storage.store
     load = store.load
 
     async def load_later(address):

@@ -137,7 +137,7 @@ async def test_large_value_beside_small_results_does_not_shut_out_older_workers(
     await rig.start()
     scanner = Scanner.at("a", timeout=PATIENCE)
     await scanner.store(1)
-    storage = rig.worker.host._storage
+    storage = rig.worker.host.storage
     require = AsyncMock()
     storage.formats.require = require
     await scanner.store_plainly(storage.store.value_max - OVERHEAD_BYTES - 10)

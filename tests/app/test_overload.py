@@ -278,7 +278,7 @@ async def test_calls_wait_before_they_start_while_the_store_is_behind(rig, monke
         return await commit(changes)
 
     rig.store.commit = hold
-    rig.worker.host._storage.window.size = 4
+    rig.worker.host.storage.window.size = 4
     calls = asyncio.gather(*(desk.at(key).add(1) for key in keys))
     await gate.reached(4)
     with pytest.raises(Overloaded, match="the store has not answered 4 requests"):

@@ -70,22 +70,22 @@ async def test_copy_of_a_former_sender_never_runs_while_keys_are_erased_and_recr
 async def test_receipt_stays_for_as_long_as_the_outbox_has_its_message(store, monkeypatch):
     app, customer, _ = declare()
     async with run_app(app, store=store) as rig:
-        outbox = rig.running.host.outbox
-        deliver = outbox.deliver
+        outbox = rig.running.dispatcher.scheduler.kinds["message"]
+        deliver = outbox._deliver
 
-        async def deliver_and_forget(state, chore, *arguments, **options):
+        async def deliver_and_forget(state, *arguments, **options):
             async def lose(changes):
                 raise Moved("the sender cannot write")
 
             with monkeypatch.context() as patch:
                 patch.setattr(type(state), "commit", lambda self, changes: lose(changes))
-                return await deliver(state, chore, *arguments, **options)
+                return await deliver(state, *arguments, **options)
 
-        monkeypatch.setattr(outbox, "deliver", deliver_and_forget)
+        monkeypatch.setattr(outbox, "_deliver", deliver_and_forget)
         await customer.at("anna").pay("ben", "1")
         await rig.clock.advance(2000)
         assert await kinds(rig.running) >= {"message", "received"}
-        monkeypatch.setattr(outbox, "deliver", deliver)
+        monkeypatch.setattr(outbox, "_deliver", deliver)
         await rig.clock.advance(1000)
         assert not await kinds(rig.running) & {"message", "received", "sweep"}
         assert await customer.at("ben").payments() == {"1": 1}

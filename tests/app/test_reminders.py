@@ -57,7 +57,7 @@ class Deaf(q.Component[str]):
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
     story.clear()
 
@@ -183,8 +183,8 @@ async def test_clock_of_a_test_passes_a_timer_and_a_reminder_of_the_same_moment(
 async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
     keys: int, names: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "HINTS_MAX", 8)
-    monkeypatch.setattr(fair_queue, "HINTS_MAX", 8)
+    monkeypatch.setattr(scheduler, "SCHEDULED_MAX", 8)
+    monkeypatch.setattr(fair_queue, "QUEUED_MAX", 8)
     app, delivered, sizes = q.App("many"), [], []
     delays = (10, 100, 86_400)
 
@@ -198,12 +198,12 @@ async def test_worker_keeps_few_reminders_in_memory_and_delivers_all_on_time(
 
         async def on_reminder(self, name: str) -> None:
             delivered.append((self.key, name, rig.clock.now() - start))
-            sizes.extend([len(chores._chores), len(rig.running.host.courier._waiting)])
+            sizes.extend(sum(item.state == state for item in items.values()) for state in ("scheduled", "queued"))
 
     async with run_app(app) as rig:
-        start, chores = rig.clock.now(), rig.running.host.courier.agenda
+        start, items = rig.clock.now(), rig.running.dispatcher.scheduler.items
         await asyncio.gather(*(Loan.at(key, timeout=60).plan(delays[-1]) for key in range(keys)))
-        assert len(chores._chores) == 0
+        assert not any(item.state == "scheduled" for item in items.values())
         await asyncio.gather(*(Loan.at(key, timeout=60).plan(delay) for key in range(keys) for delay in delays[:-1]))
         await rig.clock.advance(delays[-1])
     expected = [(key, f"{delay}/{number}", delay) for key in range(keys) for delay in delays for number in range(names)]

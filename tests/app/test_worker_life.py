@@ -165,7 +165,7 @@ def test_worker_refuses_calls_of_a_slot_that_it_has_just_handed_over() -> None:
 
 
 def test_key_being_deactivated_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     app = q.App("room")
 
     async def scenario() -> None:

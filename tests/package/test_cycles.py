@@ -77,7 +77,7 @@ def test_folders_of_the_framework_use_only_those_below_them() -> None:
         for other in imported
         if name.startswith("quorate.app") and other.startswith("quorate.app") and level(other) > level(name)
     ]
-    assert {name for name, _ in upward} == {"quorate.app.runtime.host", "quorate.app.delivery.dispatcher"}
+    assert upward == []
 
 
 @pytest.mark.parametrize(

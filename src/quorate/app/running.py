@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import math
 import os
 import signal
 import socket
@@ -23,13 +24,20 @@ from quorate.api.aio_node import client_of
 from quorate.app.admin.handler import RequestHandler
 from quorate.app.calling.caller import Caller
 from quorate.app.cleanup.expiry import ExpiryScan
+from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
-from quorate.app.delivery.orphans import watch_orphans
-from quorate.app.health.checks import watch_declarations, watch_health
-from quorate.app.health.metrics import share_metrics
+from quorate.app.delivery.dispatcher import Dispatcher
+from quorate.app.delivery.inbox import Inbox
+from quorate.app.delivery.orphans import OrphanFinder
+from quorate.app.delivery.outbox import Outbox
+from quorate.app.delivery.poison import PoisonDetector
+from quorate.app.delivery.reminders import Reminders
+from quorate.app.health import checks, reachability
+from quorate.app.health.checks import KeyChecks, warn_undeclared
+from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
-from quorate.app.health.reachability import watch_neighbor
+from quorate.app.health.reachability import ReachabilityProbe
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
@@ -220,29 +228,33 @@ class Running:
         environment = Environment(self.runtime, tasks, self.deadlines, problems, used=self.used)
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
         storage = Storage(self.store, self.clock, guard, expiries)
-        self.host = host = Host(definitions, environment, storage, self.watcher, self.caller, self.provide)
+        self.dispatcher = dispatcher = Dispatcher(environment, self.watcher, storage.window)
+        inbox, scheduler = Inbox(table, PoisonDetector(lambda: host.is_alive(), self.deadlines)), dispatcher.scheduler
+        host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
+        scheduler.register(Reminders(host, inbox.poison), Outbox(definitions, table, self.caller, problems), Sweeps())
+        self.host, self.expiry = host, ExpiryScan(host, table)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
         if programs := programs_of(definitions):
-            self.engine = Engine(host, self.caller, table, programs, self.resources)
+            self.engine = Engine(host, dispatcher, self.caller, table, programs, self.resources)
             self.resources.add({Engine: self.engine})
         for definition in definitions.values():
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.store, self.watcher, lambda: count_stuck_runs(table, runtime))
-        self.indexes = indexes = IndexWriter(definitions, storage.indexers, binding, host, self._index_client, guard)
+        self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.callback(indexes.close)
-        maintenance = RequestHandler(host, definitions, self.store, monitor, indexes)
-        stack.callback(maintenance.close)
+        handler = RequestHandler(host, dispatcher, monitor, indexes)
+        stack.callback(handler.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
-        recipients = Recipients(host, topics, maintenance.receive, self._take_over)
+        recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption)
         listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
@@ -274,18 +286,26 @@ class Running:
         here.channel = endpoint = Endpoint(recipients, here.receive)
         stack.callback(endpoint.leave)
         stack.push_async_callback(host.stop)
-        tasks.start(problems.publish(functools.partial(self.membership.publish, PROBLEMS)))
+        publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
+        tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
-        background = [host.passivate(), topics.handle(), watch_neighbor(self.name, table, peers, problems)]
-        background += [watch_health(host), watch_declarations(self.app.name, table, definitions)]
-        orphans = watch_orphans(
-            self.name, definitions.values(), self.watcher, self.store, host.orphans, self.membership.reconsider
-        )
-        background += [host.courier.watch_stalls(), orphans]
-        background += [monitor.run(self.name), share_metrics(self.app.name)]
-        for work in background:
-            stack.callback(tasks.start(work).cancel)
-        await stack.enter_context(contextlib.closing(ExpiryScan(host, definitions.values(), storage, table))).start()
+        stack.callback(monitor.close)
+        metrics_file = stack.enter_context(contextlib.closing(MetricsFile(self.app.name)))
+        probe, known = ReachabilityProbe(table, peers, problems), {"jobs", *definitions}
+        orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
+        reconsider = self.membership.reconsider
+        for task in (
+            tasks.start(topics.handle()),
+            tasks.repeat(lambda: probe.probe(self.name), after=reachability.PROBE_SECONDS),
+            tasks.repeat(KeyChecks(host).update_problems, after=checks.PAUSE_SECONDS),
+            tasks.repeat(lambda: warn_undeclared(self.app.name, table, known)),
+            tasks.repeat(dispatcher.report_stalls),
+            tasks.repeat(lambda: orphans.update(self.name, host.orphans, reconsider), wake=orphans.changed),
+            tasks.repeat(lambda: monitor.update(self.name)),
+            tasks.repeat(metrics_file.write),
+        ):
+            stack.callback(task.cancel)
+        await stack.enter_context(contextlib.closing(self.expiry)).start()
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins
@@ -331,7 +351,7 @@ class Running:
 
         Only components that define :meth:`Component.health` are asked.
         """
-        return {} if self.host is None else await self.host.health()
+        return {} if self.host is None else await KeyChecks(self.host).ask_all()
 
     async def wait_for_signal(self) -> signal.Signals:
         """Wait for SIGTERM or SIGINT. Leaving the block of ``app.run()`` afterwards hands all slots over."""

@@ -48,7 +48,7 @@ def find_work(running: Running) -> str:
         return "a new connection"
     if host is None:
         return ""
-    if not host.courier.is_idle:
+    if not (running.dispatcher.is_idle and running.expiry.is_idle):
         return "a reminder or a message"
     if scheduler is not None and not scheduler.is_waiting:
         return "a job"

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import logging
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final, final
 
 import msgspec
@@ -36,8 +36,7 @@ from quorate.app.admin.requests import (
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call, Reply, SendAnswer
-from quorate.app.delivery.outbox import receiver_of
-from quorate.app.delivery.work import Chore
+from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.requests import Prepare, Reindex
 from quorate.app.indexes.writer import IndexWriter
@@ -47,7 +46,7 @@ from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.results import make_room
-from quorate.app.state.store import Address, Entry, StateStore
+from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
@@ -64,18 +63,11 @@ _log = logging.getLogger("quorate.app")
 class RequestHandler:
     """Answers the requests in :mod:`quorate.app.admin.requests`."""
 
-    def __init__(
-        self,
-        host: Host,
-        definitions: Mapping[str, Definition],
-        store: StateStore,
-        monitor: HealthMonitor,
-        indexes: IndexWriter,
-    ) -> None:
+    def __init__(self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter) -> None:
+        self._dispatcher = dispatcher
         self._indexes = indexes
         self._host = host
-        self._definitions = definitions
-        self._store = store
+        self._store = host.storage.store
         self._monitor = monitor
         self._meter = Meter(host.environment.runtime)
 
@@ -109,14 +101,14 @@ class RequestHandler:
             case Entries(component, listed, of, after, limit):
                 return await self._store.entries(component, listed, of, after, limit)
             case ParseKey(component, text):
-                return parse_key(self._definitions[component], text)
+                return parse_key(self._host.definitions[component], text)
             case Measure():
                 return Traffic(self._meter.report(), self._host.active)
             case Examine(for_app):
                 return await self._monitor.report(start_by, for_app=for_app)
             case Settle(address, name):
                 owned = self._owned(address)
-                async with self._host.courier.hold(Chore.of(owned, address.key, "message", name), start_by):
+                async with self._dispatcher.hold((owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
             case Erase(address) | Release(address):
                 return await serve_erasing(self._host, self._owned(address), request, start_by)
@@ -192,9 +184,9 @@ class RequestHandler:
                 if changes:  # a waiting message is tried anyway when its pair is released
                     await state.commit(changes)
                 count += len(entries)
-                outbox = self._host.outbox
+                outbox = self._dispatcher.scheduler.kinds["message"]
                 ids = f"the message {message.id}" if len(entries) == 1 else f"{len(entries)} messages"
-                action = outbox.action(outbox.locate(receiver_of(entries[0])))
+                action = outbox.label(entries[0].name, outbox.receiver_of(entries[0]))
                 self._host.environment.problems.remove(owned, request.address.key, action)
                 _log.warning("an operator has asked to %s %s of %s", request.action, ids, state.shown)
             return count

@@ -9,6 +9,7 @@ the sender's name and is released later.
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
@@ -21,6 +22,7 @@ from quorate.app.admin.requests import Release
 from quorate.app.admin.state import MESSAGE_KINDS, PAGE_MESSAGES, address_of
 from quorate.app.core.records.messages import PAIR_BYTES, Receipt
 from quorate.app.placement.formats import FormatGuard
+from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Address, BulkStore, Row
 from quorate.app.stores.binding import StoreRecord, check_finished, read_record
 
@@ -75,12 +77,10 @@ async def _senders(admin: Admin, reader: Reader, pairs: set[bytes]) -> dict[byte
     senders = {}
     for component in list(admin.table.declarations):
         for kind in reversed(MESSAGE_KINDS):  # a message that is being set aside is read twice, and never missed
-            after = None
-            while rows := await reader.entries(component, kind, None, after, PAGE_MESSAGES):
+            async for rows in PacedScan(functools.partial(reader.entries, component, kind, None), PAGE_MESSAGES):
                 for row in rows:
                     if row.name[:PAIR_BYTES] in pairs and (address := _address(admin, row)) is not None:
                         senders[row.name[:PAIR_BYTES]] = address
-                after = rows[-1]
     return senders
 
 

@@ -1,4 +1,4 @@
-"""Periodically visits the keys of this worker's slots, to erase expired keys and to tidy the others.
+"""Periodically visits the keys of this worker's slots, to erase expired keys and to compact the others.
 
 A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
 one is due. A round adds nothing to a write, and also finds what earlier releases have left.
@@ -12,19 +12,19 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Iterable
 from typing import Final, final
 
 from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.head import ERASED, Head, decode_head
-from quorate.app.model.clock import Alarm
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import NEWEST_FORMAT, Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.runtime.timer_heap import TimerHeap
 from quorate.app.state.changes import Changes
-from quorate.app.state.key import KeyState, SlotState, Storage
+from quorate.app.state.key import KeyState, SlotState
+from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
 from quorate.errors import QuorateError, Unsupported
@@ -40,7 +40,6 @@ PAGE_KEYS: Final = 256
 VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
 REST_FACTOR: Final = 4.0
-REST_SECONDS_MAX: Final = 1.0
 """While the worker serves calls, a round pauses after each page for this multiple of the page's duration."""
 BUSY_SECONDS_MAX: Final = 5.0
 """How long an expired key may take to end its running calls."""
@@ -52,20 +51,21 @@ _log = logging.getLogger("quorate.app")
 class ExpiryScan:
     """The rounds of one worker. Daemons get no rounds, because they share one head."""
 
-    def __init__(self, host: Host, definitions: Iterable[Definition], storage: Storage, table: Table) -> None:
+    def __init__(self, host: Host, table: Table) -> None:
         self._host = host
-        self._storage = storage
-        self._clock = storage.clock
+        self._storage = host.storage
+        self._clock = host.storage.clock
         self._table = table
-        self._definitions = [
-            definition
-            for definition in definitions
-            if definition.state == "store" and not definition.declaration.kind.startswith("daemon")
-        ]
-        self._alarms: dict[str, Alarm] = {}
+        self._definitions = [one for one in host.definitions.values() if one.state == "store" and not one.is_daemon]
+        self._next_rounds: TimerHeap[Definition] = TimerHeap(self._clock, self._begin)
+        self._running = 0
         self._visits: dict[SlotState, tuple[float, float]] = {}
         """When the last round of each slot began, and when one of its keys needs the next."""
-        self._is_closed = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing happens until the time of the next round."""
+        return not self._running and self._next_rounds.is_idle
 
     async def start(self) -> None:
         """Enable expiry if no older worker runs, and set the times of the first rounds."""
@@ -74,13 +74,11 @@ class ExpiryScan:
             if definition.expire is not None:
                 await self._enable_expiry(definition)
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
-            self._schedule(definition, seconds)
+            self._next_rounds.add(definition, self._clock.now() + seconds)
 
     def close(self) -> None:
         """Begin no more rounds."""
-        self._is_closed = True
-        for alarm in self._alarms.values():
-            alarm.cancel()
+        self._next_rounds.close()
 
     async def _enable_expiry(self, definition: Definition) -> None:
         try:
@@ -89,17 +87,12 @@ class ExpiryScan:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
 
-    def _schedule(self, definition: Definition, seconds: float) -> None:
-        if not self._is_closed:
-            self._alarms[definition.name] = self._clock.call_later(seconds, functools.partial(self._begin, definition))
+    def _wake(self, definition: Definition) -> None:
+        self._next_rounds.add(definition, self._clock.now() + COMPACT_SECONDS)
 
-    def _wake(self, definition: Definition, due: float) -> None:
-        self._alarms[definition.name].cancel()
-        self._schedule(definition, min(due - self._clock.now(), COMPACT_SECONDS))
-
-    def _begin(self, definition: Definition) -> None:
+    def _begin(self, definition: Definition, due: float) -> None:
         self._storage.resting.pop(definition.name, None)
-        self._host.courier.rounds += 1
+        self._running += 1
         self._host.environment.tasks.start(self._run(definition))
 
     async def _run(self, definition: Definition) -> None:
@@ -112,16 +105,16 @@ class ExpiryScan:
             _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
             longest = shortest
         finally:
-            self._host.courier.rounds -= 1
+            self._running -= 1
         slots, now = self._slots(definition), self._clock.now()
         due = max(min(map(self._due, slots), default=math.inf), now + shortest)
         needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
         if needs_rounds or not all(owned.state.is_compact for owned in slots):
-            self._schedule(definition, min(due - now, longest))
+            self._next_rounds.add(definition, min(due, now + longest))
         else:
-            self._storage.resting[definition.name] = functools.partial(self._wake, definition, due)
+            self._storage.resting[definition.name] = functools.partial(self._wake, definition)
             if due < math.inf:
-                self._schedule(definition, due - now)
+                self._next_rounds.add(definition, due)
 
     def _slots(self, definition: Definition) -> list[OwnedSlot]:
         return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]
@@ -141,33 +134,31 @@ class ExpiryScan:
         owned_states = {owned.state for owned in self._host.owned.values()}
         self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
         due_slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
-        # A slot that cannot be taken stays due, and the agenda reports its error.
+        # A slot that cannot be taken stays due, and the scheduler reports its error.
         errors = await asyncio.gather(*(owned.state.take() for owned in due_slots), return_exceptions=True)
         slots = {owned.slot_id[1]: owned for owned, error in zip(due_slots, errors, strict=True) if error is None}
         dues = dict.fromkeys(slots.values(), math.inf)
         for owned in dues:
             owned.state.is_compact = not owned.state.has_open_commits()  # they may arrive behind this round
             self._visits.pop(owned.state, None)  # so that a round that fails is repeated
-        limit, start = asyncio.Semaphore(VISITS_MAX), b""
+        limit, problems = asyncio.Semaphore(VISITS_MAX), self._host.environment.problems
 
         async def visit(owned: OwnedSlot, key: bytes) -> None:
             async with limit:
                 due = await self._visit(owned, key)
             dues[owned] = min(dues[owned], due)
 
-        while slots and (keys := await storage.read(storage.store.keys(name, start, PAGE_KEYS))):
-            began, calls = time.monotonic(), self._count_calls()
+        scan = scan_keys(lambda start, count: storage.read(storage.store.keys(name, start, count)), b"", PAGE_KEYS)
+        scan.is_done = not slots
+        async for keys in scan:
+            calls = problems.calls
             owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
             await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned is not None))
-            start = keys[-1] + b"\0"
-            if self._count_calls() != calls:
-                await asyncio.sleep(min((time.monotonic() - began) * REST_FACTOR, REST_SECONDS_MAX))
+            if problems.calls != calls:
+                await scan.rest(REST_FACTOR)
         self._visits.update({owned.state: (now, due) for owned, due in dues.items()})
         if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
             await purge(self._clock.now())
-
-    def _count_calls(self) -> int:
-        return sum(outcomes.total for outcomes in self._host.environment.problems.outcomes.values())
 
     # One key
 
@@ -187,7 +178,7 @@ class ExpiryScan:
         except Exception as error:  # one damaged key must not block the others
             if not owned.closing:
                 owned.definition.warn_once(
-                    f"cannot remove what has expired in {owned.describe(key)}: {error}", about="janitor"
+                    f"cannot remove what has expired in {owned.describe(key)}: {error}", about="expiry scan"
                 )
             return now + min(owned.definition.expire or math.inf, COMPACT_SECONDS) / 4
         is_leftover = not (head.value or head.generations) and (head.incarnation or head.sent)

@@ -7,33 +7,59 @@ rows behind faster than they are deleted.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+import contextlib
+from collections.abc import Hashable
+from typing import Final, final
 from urllib.parse import unquote
 
 from quorate.app.cleanup.compaction import ANY_MAP, compact
 from quorate.app.cleanup.erasure import sweep_erased
+from quorate.app.delivery.fair_queue import Lane
 from quorate.app.delivery.receipts import SWEEP_RECEIPT, release
+from quorate.app.delivery.work import Done, Queue, Verdict, WorkItem, WorkKind
 from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.runs import STEP_RESULT, hold_result
-from quorate.app.state.store import Entry, Kind
+from quorate.app.state.store import Address, Entry, Kind
 from quorate.client.keys import prefix_end
 
-__all__ = ["sweep"]
+__all__ = ["Sweeps"]
 
+SWEEPING: Final = Lane(512, 512)
+"""As many start at a time as a pipelined key can create during one commit."""
 PAGES_MAX: Final = 8
 """The maximum number of commits that the sweep of one map has in the queue of its key."""
 
 
-async def sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
-    """Handle a due entry of the kind "result", "sweep" or "bundle". Returns when it is due again, if at all."""
-    due = await _sweep(state, kind, name)
-    if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
-        await compact(state)
-    return due
+@final
+class Sweeps(WorkKind):
+    """Handles the due entries that no user code sees."""
+
+    entry_kinds = ("result", "sweep", "bundle")
+
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """See :class:`WorkKind`."""
+        return "sweep"
+
+    def count_ahead(self, queue: Queue) -> int:
+        """Return how many sweeps of the component wait."""
+        return queue.fair_queue.size
+
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+        """See :class:`WorkKind`."""
+        return SWEEPING, item.owned.slot_id[0], item.key
+
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """See :class:`WorkKind`."""
+        with contextlib.closing(item.owned.open(item.key)) as state:
+            due = await _sweep(state, item.entry_kind, item.name)
+            if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
+                await compact(state)
+            return Done(due=due)
 
 
 async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
+    """Handle a due entry. Returns when it is due again, if at all."""
     if kind == "bundle":
         await state.unbundle()
         return None

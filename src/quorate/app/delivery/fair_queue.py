@@ -1,142 +1,166 @@
-"""Chores that are due, in one queue for each receiver, with the budgets that decide which start. Pure.
+"""Items that are due, in one queue for each receiver, with the budgets that decide which start. Pure.
 
-A backlog keeps a bounded number of hints. For those that it drops, it remembers only where they are stored, and asks
-for them again when it has room. The longest queues lose their hints first, so a slow receiver cannot crowd out the
-others.
+A fair queue keeps a bounded number of items. For those that it drops, it remembers only where they are stored, and asks
+for them again when it has room. The longest queues lose their items first, so a slow receiver cannot crowd out others.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
-from typing import Final, final
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Protocol, TypeVar, final
 
-from quorate.app.delivery.work import Chore, Source
+from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Alarm
 
-__all__ = ["Backlog", "Queue"]
+__all__ = ["FairQueue", "Lane", "ReceiverQueue"]
 
-HINTS_MAX: Final = 20_000
-"""The maximum number of waiting chores in one backlog. It may have half as many queues."""
+QUEUED_MAX: Final = 20_000
+"""The maximum number of waiting items in one fair queue. It may have half as many queues."""
 RUNNING_MAX: Final = 1000
 
 
+class Stored(Protocol):
+    """An item that knows where it can be read again."""
+
+    @property
+    def source(self) -> Any: ...
+
+
+T = TypeVar("T", bound=Stored)
+
+
+@dataclass(frozen=True, eq=False)
+class Lane:
+    """A class of work. ``starting_max`` items of one component start at a time, and ``window`` for a new receiver."""
+
+    starting_max: int
+    window: int
+    is_retry: bool = False
+    is_routing: bool = False
+    keeps_task: bool = False
+    """Whether an item that has more to do goes on at once while no other waits."""
+
+
 @final
-class Queue:
-    """The chores that wait for one receiver. At most ``window`` of them run, and none while it is blocked."""
+class ReceiverQueue(Generic[T]):
+    """The items that wait for one receiver. At most ``window`` of them run, and none while it is blocked."""
 
-    __slots__ = ("alarm", "backlog", "dropped", "failures", "obstacle", "receiver", "running", "waiting", "window")
+    __slots__ = (
+        "alarm", "blocked_on", "dropped", "failures", "fair_queue", "is_quick", "obstacle", "receiver", "running",
+        "waiting", "window",
+    )  # fmt: skip
 
-    def __init__(self, backlog: Backlog, receiver: Hashable, window: int) -> None:
-        self.backlog = backlog
+    def __init__(self, fair_queue: FairQueue[T], receiver: Hashable, window: int) -> None:
+        self.fair_queue = fair_queue
         self.receiver = receiver
         self.window = window
         self.running = 0
-        self.waiting: OrderedDict[Chore, float] = OrderedDict()
-        """The waiting chores, each with the time at which it was queued."""
-        self.dropped: dict[Source, None] = {}
+        self.waiting: OrderedDict[T, float] = OrderedDict()
+        """The waiting items, each with the time at which it was queued."""
+        self.dropped: dict[Any, None] = {}
         self.obstacle = ""
         """Why the queue is blocked; empty if it is not."""
+        self.blocked_on: SlotId | None = None
         self.failures = 0
         self.alarm: Alarm | None = None
+        self.is_quick = False
+        """The alarm that ends its pause, and whether it is one of a few short pauses."""
 
 
 @final
-class Backlog:
-    """The queues of one kind of chore for one component. Its receivers take turns.
+class FairQueue(Generic[T]):
+    """The queues of one lane and one component. They take turns. ``forget`` is called with each dropped item."""
 
-    ``starting_max`` chores may be starting at a time. ``forget`` is called with each chore that is dropped.
-    """
-
-    def __init__(self, starting_max: int, window: int, forget: Callable[[Chore], None]) -> None:
-        self.queues: Final[dict[Hashable, Queue]] = {}
+    def __init__(self, lane: Lane, forget: Callable[[T], None]) -> None:
+        self.lane: Final = lane
+        self.queues: Final[dict[Hashable, ReceiverQueue[T]]] = {}
         self.size = 0
         self.starting = 0
-        self._starting_max = starting_max
-        self._window = window
         self._forget = forget
         self.running = self._blocked = 0
-        self._ready: OrderedDict[Queue, None] = OrderedDict()
-        self._hungry: dict[Queue, None] = {}
-        """The queues that have dropped chores, and have none left."""
-        self._dropped: dict[Source, None] = {}
+        self._ready: OrderedDict[ReceiverQueue[T], None] = OrderedDict()
+        self._hungry: dict[ReceiverQueue[T], None] = {}
+        """The queues that have dropped items, and have none left."""
+        self._dropped: dict[Any, None] = {}
 
     @property
     def has_ready(self) -> bool:
-        """Whether a chore waits for nothing but the budget of the component."""
+        """Whether an item waits for nothing but the budget of the component."""
         return bool(self._ready)
 
     @property
     def can_start(self) -> bool:
-        """Whether :meth:`start` has a chore to return."""
-        return bool(self._ready) and self.starting < self._starting_max and self.running < RUNNING_MAX
+        """Whether :meth:`start` has an item to return."""
+        return bool(self._ready) and self.starting < self.lane.starting_max and self.running < RUNNING_MAX
 
     @property
     def can_block(self) -> bool:
         """Whether another queue may be blocked. Half of the queues are reserved for receivers that make progress."""
-        return self._blocked < HINTS_MAX // 4
+        return self._blocked < QUEUED_MAX // 4
 
-    def add(self, receiver: Hashable, chore: Chore, now: float, *, is_new: bool, must_fit: bool) -> Queue | None:
-        """Add a chore, and return its queue. Returns None if the chore was dropped.
+    def add(self, receiver: Hashable, item: T, now: float, *, is_new: bool, must_fit: bool) -> ReceiverQueue[T] | None:
+        """Add an item, and return its queue. Returns None if the item was dropped.
 
-        A chore that ``is_new`` does not overtake the chores that were dropped before it, or they might never get room.
+        An item that ``is_new`` does not overtake the items that were dropped before it, or they might never get room.
         """
         queue = self.queues.get(receiver)
         if queue is None:
-            is_full = len(self.queues) >= HINTS_MAX // 2 or (is_new and bool(self._dropped and self._ready))
+            is_full = len(self.queues) >= QUEUED_MAX // 2 or (is_new and bool(self._dropped and self._ready))
         else:
             is_full = is_new and bool(queue.dropped)
         if is_full and not must_fit:
-            (self._dropped if queue is None else queue.dropped)[chore.source] = None
-            self._forget(chore)
+            (self._dropped if queue is None else queue.dropped)[item.source] = None
+            self._forget(item)
             return None
         if queue is None:
-            queue = self.queues[receiver] = Queue(self, receiver, self._window)
-        if self.size >= HINTS_MAX:
+            queue = self.queues[receiver] = ReceiverQueue(self, receiver, self.lane.window)
+        if self.size >= QUEUED_MAX:
             self._trim()
-        queue.waiting[chore] = now
+        queue.waiting[item] = now
         self.size += 1
         self.update(queue)
         return queue
 
     def _trim(self) -> None:
-        length = max(HINTS_MAX // len(self.queues) // 2, 1)
+        length = max(QUEUED_MAX // len(self.queues) // 2, 1)
         for queue in self.queues.values():
             while len(queue.waiting) > length:
-                chore, _ = queue.waiting.popitem()
-                queue.dropped[chore.source] = None
+                item, _ = queue.waiting.popitem()
+                queue.dropped[item.source] = None
                 self.size -= 1
-                self._forget(chore)
+                self._forget(item)
 
-    def remove(self, queue: Queue, chore: Chore) -> None:
-        """Remove a waiting chore."""
-        del queue.waiting[chore]
+    def remove(self, queue: ReceiverQueue[T], item: T) -> None:
+        """Remove a waiting item."""
+        del queue.waiting[item]
         self.size -= 1
         self.update(queue)
 
-    def start(self) -> tuple[Queue, Chore]:
-        """Return the next chore, and count it as starting and running."""
+    def start(self) -> T:
+        """Return the next item, and count it as starting and running."""
         queue, _ = self._ready.popitem(last=False)
         queue.running += 1
         self.running += 1
         self.starting += 1
-        chore = next(iter(queue.waiting))
-        self.remove(queue, chore)
-        return queue, chore
+        item = next(iter(queue.waiting))
+        self.remove(queue, item)
+        return item
 
-    def finish(self, queue: Queue) -> None:
-        """Count the end of a chore."""
+    def finish(self, queue: ReceiverQueue[T]) -> None:
+        """Count the end of an item."""
         queue.running -= 1
         self.running -= 1
         self.update(queue)
 
-    def set_obstacle(self, queue: Queue, obstacle: str) -> None:
+    def set_obstacle(self, queue: ReceiverQueue[T], obstacle: str) -> None:
         """Block a queue, or unblock it if ``obstacle`` is empty."""
         self._blocked += bool(obstacle) - bool(queue.obstacle)
         queue.obstacle = obstacle
         self.update(queue)
 
-    def update(self, queue: Queue) -> None:
+    def update(self, queue: ReceiverQueue[T]) -> None:
         """Update the bookkeeping after a queue has changed."""
         if queue.waiting and queue.running < queue.window and not queue.obstacle:
             self._ready[queue] = None
@@ -149,15 +173,15 @@ class Backlog:
         if not (queue.waiting or queue.running or queue.dropped or queue.obstacle):
             del self.queues[queue.receiver]
 
-    def missing(self) -> Iterator[Source]:
-        """Yield the next sources of dropped chores for which there is room now. The caller has to read them."""
+    def missing(self) -> Iterator[Any]:
+        """Yield the next sources of dropped items for which there is room now. The caller has to read them."""
         if self._hungry:
             source = next(iter(next(iter(self._hungry)).dropped))  # one slot may be enough for all of them
             for queue in [queue for queue in self._hungry if source in queue.dropped]:
                 del queue.dropped[source]
                 self.update(queue)
             yield source
-        if self._dropped and len(self.queues) - self._blocked <= HINTS_MAX // 8:
+        if self._dropped and len(self.queues) - self._blocked <= QUEUED_MAX // 8:
             source = next(iter(self._dropped))
             del self._dropped[source]
             yield source

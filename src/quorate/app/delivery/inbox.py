@@ -1,4 +1,4 @@
-"""A message as its receiver sees it: an idempotent call that is recognized by its sequence number."""
+"""Stored work as its receiver sees it. A message is an idempotent call that is recognized by its sequence number."""
 
 from __future__ import annotations
 
@@ -11,8 +11,13 @@ import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, TooLarge
 from quorate.app.core.records.messages import Receipt
+from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, next_step, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
+from quorate.app.delivery.step_calls import StepCall
+from quorate.app.model.methods import Method
+from quorate.app.placement.table import Table
+from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
@@ -20,7 +25,7 @@ from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["IncomingMessage"]
+__all__ = ["Inbox"]
 
 
 @final
@@ -122,3 +127,18 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
     async def _skip(self) -> None:
         pass
+
+
+@final
+class Inbox:
+    """Gives a host the invocations of messages and of calls from runs."""
+
+    message_class = IncomingMessage
+
+    def __init__(self, table: Table, poison: PoisonDetector) -> None:
+        self.poison = poison
+        self._table = table
+
+    def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> StepCall:
+        """Return the invocation of a call from a run."""
+        return StepCall(call, method, line, send, arrived_at, self.poison, self._table)

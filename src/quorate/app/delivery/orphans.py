@@ -10,11 +10,11 @@ worker records the slots of its daemons. The record of a slot is deleted after t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
-from typing import Final
+from functools import partial
+from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api import op
@@ -22,11 +22,11 @@ from quorate.app.core.records.slots import SlotId, claim_key
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import PLACES, Table, Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Row, StateStore
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.app.transport.waiting import wait_for
 
-__all__ = ["watch_orphans"]
+__all__ = ["OrphanFinder"]
 
 PAUSE_SECONDS: Final = 0.2
 BUSY_SECONDS: Final = 2.0
@@ -37,34 +37,36 @@ PAGE_ROWS: Final = 16
 _log = logging.getLogger("quorate.app")
 
 
-async def watch_orphans(
-    name: str,
-    definitions: Iterable[Definition],
-    watcher: TableWatcher,
-    store: StateStore,
-    orphans: dict[SlotId, bool],
-    on_change: Callable[[], None],
-) -> None:
-    """Keep ``orphans`` up to date, which says for each slot whether the worker ``name`` should own it."""
-    daemons = [one for one in definitions if one.declaration.kind.startswith("daemon") and one.state == "store"]
-    table, changed, seen = watcher.table, asyncio.Event(), -1
-    client, joined = watcher._client, 0
-    watcher.listen(lambda: changed.set() if table.placement_changes != seen else None)
-    while daemons:
-        changed.clear()
-        seen, is_busy = table.placement_changes, True
+@final
+class OrphanFinder:
+    """Decides which slots of absent daemons one worker should own. ``changed`` is set by each change of placement."""
+
+    def __init__(
+        self, client: Client, watcher: TableWatcher, store: StateStore, definitions: Iterable[Definition]
+    ) -> None:
+        self.changed: Final = asyncio.Event()
+        self._client = client
+        self._table = table = watcher.table
+        self._store = store
+        self._daemons = [one for one in definitions if one.is_daemon and one.state == "store"]
+        self._seen, self._joined = -1, 0
+        if self._daemons:
+            watcher.listen(lambda: self.changed.set() if table.placement_changes != self._seen else None)
+
+    async def update(self, name: str, orphans: dict[SlotId, bool], on_change: Callable[[], None]) -> float:
+        """Note in ``orphans`` for each slot whether the worker ``name`` should own it. Returns when to repeat that."""
+        table, self._seen, is_busy = self._table, self._table.placement_changes, True
         try:
-            if (worker := table.workers.get(name)) is not None and worker.joined != joined:
-                for daemon in daemons:
+            if (worker := table.workers.get(name)) is not None and worker.joined != self._joined:
+                for daemon in self._daemons:
                     row = op.put(f"{PLACES}{daemon.name}/{_place(worker, daemon)}", b"1")
-                    await commit_with_reserve(client.transaction().then(row))
-                joined = worker.joined
+                    await commit_with_reserve(self._client.transaction().then(row))
+                self._joined = worker.joined
             wanted = {
                 (daemon.name, place)
-                for daemon in daemons
+                for daemon in self._daemons
                 if _adopter(table, daemon) == name
-                for place in await _places_with_messages(store, daemon.name)
-                + await _places_with_sweeps(client, store, table, daemon)
+                for place in await self._places_with_messages(daemon.name) + await self._places_with_sweeps(daemon)
                 if not _is_present(table, daemon, place)
             }
         except Exception as error:  # a custom store may raise anything
@@ -74,9 +76,30 @@ async def watch_orphans(
                 orphans.update(dict.fromkeys(orphans, False) | dict.fromkeys(wanted, True))
                 on_change()
             is_busy = bool(wanted)
-        with contextlib.suppress(asyncio.TimeoutError):
-            await wait_for(changed.wait(), BUSY_SECONDS if is_busy else IDLE_SECONDS)
         await asyncio.sleep(PAUSE_SECONDS)
+        return BUSY_SECONDS if is_busy else IDLE_SECONDS
+
+    async def _places_with_sweeps(self, daemon: Definition) -> list[str]:
+        """Return the absent places that have something to sweep now, and forget those that have no timed entries."""
+        client, prefix, places = self._client, f"{PLACES}{daemon.name}/", []
+        for row in await client.range(prefix=prefix):
+            place, now = row.key.decode().removeprefix(prefix), time.time()
+            if _is_present(self._table, daemon, place):
+                continue
+            entries = [entry async for entry in self._store.due((daemon.name, place), now)]
+            if any(entry.kind != "reminder" and entry.due <= now for entry in entries):
+                places.append(place)
+            elif not entries and await client.get(claim_key(daemon.name, place)) is None:  # the table may be behind
+                unchanged = op.mod_revision(row.key) == row.mod_revision
+                await commit_with_reserve(client.transaction().when(unchanged).then(op.delete(row.key)))
+        return places
+
+    async def _places_with_messages(self, component: str) -> list[str]:
+        places, scan = dict[str, None](), PacedScan(partial(self._store.entries, component, "message", None), PAGE_ROWS)
+        async for rows in scan:
+            places.update(dict.fromkeys(str(row.slot) for row in rows))
+            scan.after = Row(component, rows[-1].key, "message", rows[-1].slot, b"\xff", None)  # skips that place
+        return list(places)
 
 
 def _adopter(table: Table, daemon: Definition) -> str:
@@ -91,28 +114,3 @@ def _is_present(table: Table, daemon: Definition, place: str) -> bool:
 
 def _place(worker: Worker, daemon: Definition) -> str:
     return worker.node if daemon.declaration.kind == "daemon per node" else worker.name
-
-
-async def _places_with_sweeps(client: Client, store: StateStore, table: Table, daemon: Definition) -> list[str]:
-    """Return the absent places that have something to sweep now, and forget those that have no timed entries."""
-    prefix, places = f"{PLACES}{daemon.name}/", []
-    for row in await client.range(prefix=prefix):
-        place, now = row.key.decode().removeprefix(prefix), time.time()
-        if _is_present(table, daemon, place):
-            continue
-        entries = [entry async for entry in store.due((daemon.name, place), now)]
-        if any(entry.kind != "reminder" and entry.due <= now for entry in entries):
-            places.append(place)
-        elif not entries and await client.get(claim_key(daemon.name, place)) is None:  # the table may be behind
-            unchanged = op.mod_revision(row.key) == row.mod_revision
-            await commit_with_reserve(client.transaction().when(unchanged).then(op.delete(row.key)))
-    return places
-
-
-async def _places_with_messages(store: StateStore, component: str) -> list[str]:
-    places, after = dict[str, None](), None
-    while rows := await store.entries(component, "message", None, after, PAGE_ROWS):
-        places.update(dict.fromkeys(str(row.slot) for row in rows))
-        last = rows[-1]
-        after = Row(component, last.key, "message", last.slot, b"\xff", None)  # skips the rest of that place
-    return list(places)

@@ -4,31 +4,48 @@ Consecutive messages from one key to another are sent as a batch, and each names
 keeps their order. A message is deleted after its receiver has committed it. A crash in between sends it again, and the
 receiver recognizes its sequence number.
 
+The rows of a slot do not say where a message goes. So a pair that was read from the store is first *routed*: its first
+message is read, and the pair joins the queue of its receiver.
+
 A message whose method keeps failing is set aside. An earlier attempt may still be in flight then, so the receiver is
 first told to skip the number. An operator can therefore retry the message without its taking effect twice.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Final, final
 
 import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import calls_of_messages
-from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
-from quorate.app.delivery.work import Absent, Chore, Done, Failed, Later, Prevented, Routed, Verdict
+from quorate.app.delivery.fair_queue import Lane
+from quorate.app.delivery.work import (
+    ROUTING,
+    Absent,
+    Done,
+    Failed,
+    Later,
+    Prevented,
+    Queue,
+    Routed,
+    Verdict,
+    WorkItem,
+    WorkKind,
+)
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry, backoff
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
-from quorate.app.stats.problems import Problems
+from quorate.app.stats.problems import Problems, describe_error
 from quorate.client.keys import prefix_end
 from quorate.errors import (
     CallFailed,
@@ -40,10 +57,12 @@ from quorate.errors import (
     Unreachable,
 )
 
-__all__ = ["Outbox", "receiver_of"]
+__all__ = ["Outbox"]
 
 RETRY: Final = Retry()
 """The policy of a method that declares none."""
+SENDING: Final = Lane(128, 16, keeps_task=True)
+RETRYING: Final = Lane(32, 16, is_retry=True)
 BATCH_MESSAGES: Final = 64
 ERROR_MAX: Final = 500
 
@@ -51,15 +70,12 @@ _decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
 _decode_is_skipped: Final = msgspec.msgpack.Decoder(bool).decode
 
 
-def receiver_of(entry: Entry) -> Address:
-    """Return the receiver of a stored message. Its slot is set only for a daemon; see :meth:`Outbox.locate`."""
-    message = _decode(entry.value or b"")
-    return Address(message.component, message.place, message.key)
-
-
 @final
-class Outbox:
-    """Sends the stored messages of this worker's keys."""
+class Outbox(WorkKind):
+    """Sends the stored messages of this worker's keys. All messages of one pair are one item."""
+
+    entry_kinds = ("message",)
+    name_bytes = PAIR_BYTES
 
     def __init__(self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems) -> None:
         self._definitions = definitions
@@ -69,30 +85,52 @@ class Outbox:
         self._lost_at: dict[str, float] = {}
         """When a worker of each component last vanished during a delivery."""
 
-    def locate(self, receiver: Address) -> Address:
-        """Return a receiver with its slot."""
-        if receiver.slot != "":
-            return receiver
-        definition = self._definitions.get(receiver.component)
-        return Address(receiver.component, 0 if definition is None else definition.slot_of(receiver.key), receiver.key)
+    def receiver_of(self, entry: Entry) -> Address:
+        """Return the receiver of a stored message."""
+        return self._locate(_decode(entry.value or b""))
 
-    def action(self, receiver: Address) -> str:
-        """Return the label of the messages to a receiver in ``quorate app status``."""
+    def _locate(self, message: StoredMessage) -> Address:
+        definition = self._definitions.get(message.component)
+        slot = message.place or (0 if definition is None else definition.slot_of(message.key))
+        return Address(message.component, slot, message.key)
+
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """See :class:`WorkKind`."""
+        if not isinstance(receiver, Address):
+            return f"send to {receiver.slot_id[0]}" if isinstance(receiver, Absent) else "send"
         definition = self._definitions.get(receiver.component)
         shown = receiver.component if definition is None else describe(definition, receiver.key, receiver.slot)
         return f"send to {shown}"
 
-    async def route(self, chore: Chore, *, is_urgent: bool) -> Verdict:
-        """Look up a pair's receiver without loading its sender. ``is_urgent`` ignores the pause after a failure."""
-        storage = chore.owned.state.storage
-        sender = Address(*chore.owned.slot_id, chore.key)
-        entries = await storage.read(storage.store.scan(sender, "message", chore.name, prefix_end(chore.name), 1))
+    def count_ahead(self, queue: Queue) -> int:
+        """Return how many pairs wait to be routed."""
+        return len(queue.waiting) if queue.receiver is None else 0
+
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+        """See :class:`WorkKind`."""
+        if receiver is None:
+            return ROUTING, item.owned.slot_id[0], None
+        return RETRYING if has_failed else SENDING, receiver.component, receiver
+
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """Route a pair, or deliver as many of its messages as its share of the receiver's window allows."""
+        queue = item.queue
+        if queue.fair_queue.lane.is_routing:
+            return await self._route(item)
+        with contextlib.closing(item.owned.open(item.key)) as state:
+            return await self._deliver(state, item, max(queue.window // (queue.running + len(queue.waiting)), 1))
+
+    async def _route(self, item: WorkItem) -> Verdict:
+        """Look up a pair's receiver without loading its sender. An urgent pair ignores the pause after a failure."""
+        storage = item.owned.state.storage
+        sender = Address(*item.owned.slot_id, item.key)
+        entries = await storage.read(storage.store.scan(sender, "message", item.name, prefix_end(item.name), 1))
         if not entries:
             return Done()
-        if (due := entries[0].due or 0.0) > storage.clock.now() and not is_urgent:
+        if (due := entries[0].due or 0.0) > storage.clock.now() and not item.is_urgent:
             return Later(due)
         message = _decode(entries[0].value or b"")
-        receiver = self.locate(receiver_of(entries[0]))
+        receiver = self._locate(message)
         owner = self._find_owner(receiver, message.method)
         return owner if isinstance(owner, Absent) else Routed(receiver, message.failures > 0)
 
@@ -114,23 +152,23 @@ class Outbox:
             return claim
         return Absent((component, slot), method, reason)
 
-    async def deliver(self, state: KeyState, chore: Chore, count: int, *, is_urgent: bool) -> Verdict:
+    async def _deliver(self, state: KeyState, item: WorkItem, count: int) -> Verdict:
         """Deliver up to ``count`` messages of a pair. Raises if the sender's store fails."""
         storage = state.slot.storage
         count = min(count, BATCH_MESSAGES, storage.store.entries_max - 2)
-        entries = await state.scan("message", chore.name, prefix_end(chore.name), count + 1)
+        entries = await state.scan("message", item.name, prefix_end(item.name), count + 1)
         if not entries:
             return Done()
         now = storage.clock.now()
-        if (due := entries[0].due or 0.0) > now and not is_urgent:
+        if (due := entries[0].due or 0.0) > now and not item.is_urgent:
             return Later(due)
         messages = [_decode(entry.value or b"") for entry in entries[:count]]
-        receiver = self.locate(Address(messages[0].component, messages[0].place, messages[0].key))
+        receiver = self._locate(messages[0])
         owner = self._find_owner(receiver, messages[0].method)
         if isinstance(owner, Absent):
             return owner
-        sender = (*chore.owned.slot_id, chore.key) if storage.formats.releases_receipts else None
-        calls = self._prepare(sender, receiver, owner, entries, messages, chore.owned.since, now)
+        sender = (*item.owned.slot_id, item.key) if storage.formats.releases_receipts else None
+        calls = self._prepare(sender, receiver, owner, entries, messages, item.owned.since, now)
         try:
             outcomes = await self._caller.send_once(owner, calls)
         except QuorateError as error:
@@ -145,7 +183,7 @@ class Outbox:
             if _decode_is_skipped(outcome):  # the receiver has skipped it, and refuses those behind it
                 changes.add(Entry("failed", entry.name, entry.value))
                 target = f"{message.component}.{message.method}"
-                self._problems.count("set aside", chore.owned.definition, state.shown, target, message.error)
+                self._problems.count("set aside", item.owned.definition, state.shown, target, message.error)
                 verdict = Done(True)
                 await state.load()
                 while state.latest.is_erasing:  # the erase would delete this entry too
@@ -191,8 +229,7 @@ class Outbox:
         failures = message.failures + 1
         retry_at = now if failures == policy.attempts else now + backoff(failures, policy.pause, policy.pause_max)
         changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))
-        kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
-        return Failed(f"{message.method}(): {kind}: {text}", failures, retry_at)
+        return Failed(f"{message.method}(): {describe_error(error)}", failures, retry_at)
 
 
 def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:

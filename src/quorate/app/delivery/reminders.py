@@ -6,25 +6,32 @@ The entry of a reminder is deleted after ``on_reminder`` has returned, so a remi
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Hashable
+from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.delivery.fair_queue import Lane
 from quorate.app.delivery.poison import TRIAL, PoisonDetector, next_step, worker_lost
-from quorate.app.delivery.work import Chore, Done, Failed, Later, Verdict
+from quorate.app.delivery.work import Done, Failed, Later, Verdict, WorkItem, WorkKind
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import backoff
+from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
-from quorate.app.state.store import Entry
+from quorate.app.state.runs import RUNNING
+from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
+from quorate.app.stats.problems import describe_error
 from quorate.errors import QuorateError
 
-__all__ = ["begin_trial", "deliver"]
+__all__ = ["Reminders", "begin_trial"]
 
+REMINDING: Final = Lane(32, 1)
+RETRYING: Final = Lane(32, 1, is_retry=True)
+"""Few start at a time, because each may have to activate its key."""
 LIMIT_SECONDS: Final = 30.0
 DEATH_PAUSE_SECONDS: Final = 10.0
 DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
@@ -41,38 +48,60 @@ class _Mark(msgspec.Struct, array_like=True, frozen=True):
     retry_at: float = 0.0
 
 
-async def deliver(chore: Chore, invoke: Callable[[InternalCall], None], poison: PoisonDetector) -> Verdict:
-    """Deliver a reminder in its key's turn."""
-    name = chore.name
-    verdict: Verdict = Done()
+@final
+class Reminders(WorkKind):
+    """Delivers the reminders of this worker's keys."""
 
-    async def run(work: InternalCall, component: Component[Any], state: StateView) -> None:
-        nonlocal verdict
-        await state.key.load()
-        while state.key.latest.has_bundle:
-            await state.key.unbundle()
-        entry, now = await state.key.get("reminder", name), work.runtime.clock.now()
-        if entry is None or entry.due is None:
-            return
-        if entry.due > now:
-            verdict = Later(entry.due)
-            return
-        async with contextlib.AsyncExitStack() as stack:
-            if entry.due < chore.owned.since and (stop := await begin_trial(state.key, entry, poison, stack)):
-                verdict = stop
+    entry_kinds = ("reminder",)
+    is_replaced = True
+    for_next_owner = RUNNING
+
+    def __init__(self, host: Host, poison: PoisonDetector) -> None:
+        self._host = host
+        self._poison = poison
+
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """See :class:`WorkKind`."""
+        return f"on_reminder({name.decode(errors='replace')!r})"
+
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+        """See :class:`WorkKind`."""
+        return RETRYING if has_failed else REMINDING, item.owned.slot_id[0], item.key
+
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """Deliver a reminder in its key's turn."""
+        if item.owned.is_adopted or not item.owned.definition.has_reminders:
+            return Done()  # it stays for its own daemon, or for a version of the app that handles it
+        name = item.name
+        verdict: Verdict = Done()
+
+        async def run(call: InternalCall, component: Component[Any], state: StateView) -> None:
+            nonlocal verdict
+            await state.key.load()
+            while state.key.latest.has_bundle:
+                await state.key.unbundle()
+            entry, now = await state.key.get("reminder", name), call.runtime.clock.now()
+            if entry is None or entry.due is None:
                 return
-            work.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
-            state.reminding = name
-            await work.around(lambda: resolve(component.on_reminder(name.decode())))
-            if state.reminding == name:
-                await state.set_reminder(name, None)
+            if entry.due > now:
+                verdict = Later(entry.due)
+                return
+            async with contextlib.AsyncExitStack() as stack:
+                if entry.due < item.owned.since and (stop := await begin_trial(state.key, entry, self._poison, stack)):
+                    verdict = stop
+                    return
+                call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
+                state.reminding = name
+                await call.around(lambda: resolve(component.on_reminder(name.decode())))
+                if state.reminding == name:
+                    await state.set_reminder(name, None)
 
-    work = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, run)
-    invoke(work)
-    error = await work.outcome
-    if error is not None:
-        raise error
-    return verdict
+        call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, run)
+        self._host.invoke(item.owned, item.key, call)
+        error = await call.outcome
+        if error is not None:
+            raise error
+        return verdict
 
 
 async def begin_trial(
@@ -102,8 +131,7 @@ async def begin_trial(
         mark = _Mark(mark.due, mark.epoch, False, mark.deaths + 1, now + pause)
         await store(mark)
     if mark.retry_at > now:
-        error = worker_lost(key.shown)
-        return Failed(f"{error.type}: {error.text}", mark.deaths, mark.retry_at)
+        return Failed(describe_error(worker_lost(key.shown)), mark.deaths, mark.retry_at)
     if step == "run alone":
         await poison.enter()
         stack.callback(poison.leave)

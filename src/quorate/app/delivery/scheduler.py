@@ -1,7 +1,7 @@
-"""Tracks when the chores of this worker's slots are due: reminders, messages and sweeps.
+"""Finds the stored work of this worker's slots, and passes each item to the dispatcher when it is due.
 
-The store is authoritative, and the agenda holds only hints for the chores that are due soon. For the others, it keeps
-only the time at which to read their slot again. A handler reads its entry first, so an outdated hint does no harm.
+Only items that are due soon are kept in memory. For the others, the scheduler keeps the time at which to read their
+slot again.
 """
 
 from __future__ import annotations
@@ -9,69 +9,73 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import Final, Literal, Protocol, TypeAlias, final, get_args
+from collections.abc import Iterable
+from typing import Final, Protocol, TypeAlias, final
 
-from quorate.app.delivery.timetable import Timetable
-from quorate.app.delivery.work import Chore, Group
-from quorate.app.model.clock import Alarm
+from quorate.app.delivery.work import ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.state.store import Address
+from quorate.app.runtime.timer_heap import TimerHeap
+from quorate.app.state.store import Address, Entry, Kind
 
-__all__ = ["Agenda"]
+__all__ = ["Scheduler", "retry_pause"]
 
 HORIZON_SECONDS: Final = 120.0
-"""Chores that are due later are left in the store."""
-HINTS_MAX: Final = 20_000
-"""The maximum number of chores in memory that are not due yet."""
+"""Items that are due later are left in the store."""
+SCHEDULED_MAX: Final = 20_000
+"""Beyond this many scheduled items, the latest eighth is left in the store."""
 EARLY_SECONDS: Final = 1.0
-"""A slot is read this long before its next chore is due."""
-POLL_SECONDS: Final = 60.0
-"""The longest wait before the clock is read again, because the system time may be changed."""
+"""A slot is read this long before its next item is due."""
 RETRY_SECONDS: Final = 1.0
 """The pause after a first failure. It doubles with each further one."""
 RETRY_SECONDS_MAX: Final = 60.0
-BATCH_CHORES: Final = 200
-"""How many chores are dispatched in one pass of the event loop."""
+PASS_ENTRIES: Final = 200
+"""How many entries are read in one pass of the event loop."""
 
-Part: TypeAlias = Group | Literal["later"]
-"""What a slot is read for: all chores of a group, or those that were beyond the horizon."""
+Part: TypeAlias = WorkKind | None
+"""What a slot is read for: all items of a kind, or for None, those that were beyond the horizon."""
 
 _log = logging.getLogger("quorate.app")
 
 
-class Handler(Protocol):
-    """The methods of :class:`Courier` that the agenda uses."""
+def retry_pause(failures: int) -> float:
+    """Return the seconds until the next attempt at work that has no policy of its own."""
+    return backoff(failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
 
-    def take(self, chore: Chore, *, is_new: bool = True) -> None: ...
-    async def wait_for_room(self, chore: Chore) -> None: ...
-    def refill(self) -> None: ...
+
+class DueItems(Protocol):
+    """The methods of :class:`Dispatcher` that the scheduler uses."""
+
+    def take(self, item: WorkItem, receiver: Address | None = None, *, is_new: bool = True) -> None: ...
+    async def wait_for_room(self, item: WorkItem) -> None: ...
+    def wake(self) -> None: ...
 
 
 @final
-class Agenda:
-    """The chores of one worker that are not due yet, or have not been read."""
+class Scheduler:
+    """The stored work of one worker. ``items`` has each item whose state is not "stored"."""
 
-    def __init__(self, environment: Environment, handler: Handler) -> None:
-        self._tasks = environment.tasks
+    def __init__(self, environment: Environment, dispatcher: DueItems) -> None:
+        self.items: Final[dict[ItemId, WorkItem]] = {}
+        self.has_closed_slots = False
+        self._environment = environment
         self._clock = environment.runtime.clock
-        self._handler = handler
-        self._chores: Timetable[Chore] = Timetable()
-        self._unread: Timetable[tuple[OwnedSlot, Part]] = Timetable()
+        self._dispatcher = dispatcher
+        self.kinds: Final[dict[Kind, WorkKind]] = {}
+        self._scheduled: TimerHeap[WorkItem] = TimerHeap(self._clock, self._on_due)
+        self._unread: TimerHeap[tuple[OwnedSlot, Part]] = TimerHeap(self._clock, lambda part, at: self.read(*part, at))
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
         """The slots that wait for the reader of each component, with the time since which each part is due."""
-        self.failures: Final[dict[Chore, tuple[int, Address | None]]] = {}
-        """For each chore with a hint here or in a backlog: its number of failures, and a message's receiver."""
-        self._alarm: Alarm | None = None
-        self._alarm_at = math.inf
-        self._is_advance_due = False
+
+    def register(self, *kinds: WorkKind) -> None:
+        """Add kinds of work. This must precede the first slot."""
+        self.kinds.update({entry_kind: kind for kind in kinds for entry_kind in kind.entry_kinds})
 
     @property
     def is_idle(self) -> bool:
-        """Whether the agenda is idle until its next timer. A test's clock may be about to fire that timer."""
-        now, next_time = self._clock.now(), min(self._chores.next_time, self._unread.next_time)
-        return not (self._reading or self._is_advance_due) and (next_time > now or self._alarm_at <= now)
+        """Whether the scheduler is idle until its next timer."""
+        return not self._reading and self._scheduled.is_idle and self._unread.is_idle
 
     @property
     def is_reading(self) -> bool:
@@ -80,75 +84,87 @@ class Agenda:
 
     def own(self, owned: OwnedSlot) -> None:
         """Read the timed entries of a slot in the background."""
-        for group in get_args(Group):
-            self.read(owned, group)
+        for kind in self.kinds.values():
+            self.read(owned, kind)
 
     def disown(self, owned: OwnedSlot) -> None:
-        """Forget a closed slot. Its hints are dropped when they are due."""
-        for group in get_args(Group):
-            self._unread.discard((owned, group))
-        self._unread.discard((owned, "later"))
+        """Forget a closed slot. Its scheduled items are dropped when they are due."""
+        self.has_closed_slots = True
+        for part in (None, *self.kinds.values()):
+            self._unread.discard((owned, part))
 
-    def add(self, chore: Chore, due: float) -> None:
-        """Schedule a chore. If it has a hint already, the earlier time wins."""
-        now = self._clock.now()
-        if chore.owned.closing:
-            self.failures.pop(chore, None)
-        elif due > now + HORIZON_SECONDS:
-            self._leave_in_store(chore, due - EARLY_SECONDS)
-        elif len(self._chores) >= HINTS_MAX and due >= self._chores.last_time and chore not in self._chores:
-            self._leave_in_store(chore, due)
-        else:
-            self._chores.add(chore, due)
-            if len(self._chores) > HINTS_MAX:
-                self._leave_in_store(*self._chores.pop(-1))
-        if due - EARLY_SECONDS < self._alarm_at:
-            self._set_alarm(now)
+    # Items
 
-    def _leave_in_store(self, chore: Chore, due: float) -> None:
-        self.failures.pop(chore, None)
-        self._unread.add(chore.source, due)
+    def find(self, owned: OwnedSlot, key: bytes, entry_kind: Kind, name: bytes) -> WorkItem:
+        """Return the item of an entry. The caller must schedule it, or pass it to the dispatcher."""
+        kind = self.kinds[entry_kind]
+        id = (owned, key, entry_kind, name[: kind.name_bytes])
+        return self.items.get(id) or self.items.setdefault(id, WorkItem(id, kind))
 
-    def discard(self, chore: Chore) -> None:
-        """Remove the hint of a chore, if it has one."""
-        self._chores.discard(chore)
+    def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None:
+        """Schedule the work of a commit that has been stored, or may have been."""
+        previous = None
+        for entry in entries:
+            kind = self.kinds.get(entry.kind)
+            if kind is None:
+                continue
+            if is_certain and kind.is_replaced:
+                if (old := self.items.get((owned, key, entry.kind, entry.name))) is not None:
+                    old.failures = 0
+                    self.reschedule(old, None)
+                if not self._environment.problems.is_empty:  # making the label takes time
+                    self._environment.problems.remove(owned, key, kind.label(entry.name, None))
+                if entry.name == kind.for_next_owner:
+                    continue
+            if entry.due is None or (item := self.find(owned, key, entry.kind, entry.name)) is previous:
+                continue
+            previous = item
+            if item.is_pausing:
+                continue
+            if entry.due:
+                self.schedule(item, entry.due)
+            else:
+                is_at_rest = item.state in ("stored", "scheduled")  # decoding the receiver takes time
+                self._dispatcher.take(item, kind.receiver_of(entry) if is_at_rest else None)
 
-    def is_pausing(self, chore: Chore) -> bool:
-        """Return whether a chore waits for its next attempt."""
-        return chore in self.failures and chore in self._chores
+    def schedule(self, item: WorkItem, due: float | None) -> None:
+        """Have an item attempted at a time, unless it is scheduled for an earlier one."""
+        if due is not None and due <= self._clock.now() + HORIZON_SECONDS:
+            item.due = min(item.due, due)
+        elif due is not None and not item.owned.closing:
+            self._unread.add(item.source, due - EARLY_SECONDS)
+        if item.state in ("stored", "scheduled"):
+            self.put_back(item)
 
-    @staticmethod
-    def pause(failures: int) -> float:
-        """Return the seconds until the next attempt at work that has no policy of its own."""
-        return backoff(failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
+    def reschedule(self, item: WorkItem, due: float | None) -> None:
+        """Replace the time for which an item is scheduled."""
+        self._scheduled.discard(item)
+        item.due = math.inf
+        self.schedule(item, due)
 
-    def _set_alarm(self, now: float) -> None:
-        at = min(self._chores.next_time, self._unread.next_time)
-        if at <= now:
-            if not self._is_advance_due:
-                self._is_advance_due = True
-                self._tasks.loop.call_soon(self._advance)
-        elif at < self._alarm_at:
-            if self._alarm is not None:
-                self._alarm.cancel()
-            seconds = min(at - now, POLL_SECONDS) if self._clock.can_jump else at - now
-            self._alarm_at, self._alarm = at, self._clock.call_later(seconds, self._wake_up)
+    def take_out(self, item: WorkItem) -> None:
+        """Stop the timer of an item that becomes queued or held. It keeps its due time."""
+        if item.state == "scheduled":
+            self._scheduled.discard(item)
 
-    def _wake_up(self) -> None:
-        self._alarm, self._alarm_at = None, math.inf
-        self._advance()
+    def put_back(self, item: WorkItem) -> None:
+        """Let an item that is in no queue and has no task wait for its operator or its due time, or forget it."""
+        if item.is_held or item.due == math.inf or item.owned.closing:
+            self.take_out(item)
+            item.state = "held" if item.is_held else "stored"
+            if not item.is_held:
+                del self.items[item.owned, item.key, item.entry_kind, item.name]
+            return
+        item.state = "scheduled"
+        self._scheduled.add(item, item.due)
+        if len(self._scheduled) > SCHEDULED_MAX:
+            for late in self._scheduled.pop_latest(SCHEDULED_MAX // 8):
+                self._unread.add(late.source, late.due)
+                self.reschedule(late, None)
 
-    def _advance(self) -> None:
-        """Dispatch the due chores, and set the timer for the next one."""
-        self._is_advance_due, now = False, self._clock.now()
-        for _ in range(BATCH_CHORES):
-            if self._chores.next_time > now:
-                break
-            self._handler.take(self._chores.pop(0)[0])
-        while self._unread.next_time <= now:
-            (owned, part), due = self._unread.pop(0)
-            self.read(owned, part, due)
-        self._set_alarm(now)
+    def _on_due(self, item: WorkItem, due: float) -> None:
+        item.due = math.inf
+        self._dispatcher.take(item)
 
     # Reading
 
@@ -157,7 +173,7 @@ class Agenda:
         component = owned.slot_id[0]
         if component not in self._reading:
             self._reading[component] = {}
-            self._tasks.start(self._read_slots(component))
+            self._environment.tasks.start(self._read_slots(component))
         parts = self._reading[component].setdefault(owned, {})
         parts[part] = min(parts.get(part, since), since)
 
@@ -176,26 +192,30 @@ class Agenda:
                         self.read(owned, part, since)
                     await asyncio.sleep(RETRY_SECONDS)
         del self._reading[component]
-        self._handler.refill()
+        self._dispatcher.wake()  # it may have room for items that it has dropped
 
     async def _read_slot(self, owned: OwnedSlot, parts: dict[Part, float]) -> None:
         await owned.state.take()
-        now, later, previous, count = self._clock.now(), parts.get("later", math.inf), None, 0
+        now, later, previous, count = self._clock.now(), parts.get(None, math.inf), None, 0
         until = now + HORIZON_SECONDS
         async for entry in owned.state.storage.store.due(owned.slot_id, until):
-            chore = Chore.of(owned, entry.key, entry.kind, entry.name)
             if owned.closing:
                 return
+            kind = self.kinds[entry.kind]
+            id = (entry.key, entry.kind, entry.name[: kind.name_bytes])
             if entry.due > until:
-                self._unread.add((owned, "later"), entry.due - EARLY_SECONDS)
-                self._set_alarm(self._clock.now())
-            elif chore == previous or not (entry.due >= later or chore.source[1] in parts) or self.is_pausing(chore):
+                self._unread.add((owned, None), entry.due - EARLY_SECONDS)
+            elif (
+                id == previous
+                or not (entry.due >= later or kind in parts)
+                or (item := self.find(owned, *id)).is_pausing
+            ):
                 pass
             elif entry.due > now:
-                self.add(chore, entry.due)
+                self.schedule(item, entry.due)
             else:
-                self._handler.take(chore, is_new=False)
-                await self._handler.wait_for_room(chore)
-            previous, count = chore, count + 1
-            if count % BATCH_CHORES == 0:
+                self._dispatcher.take(item, is_new=False)
+                await self._dispatcher.wait_for_room(item)
+            previous, count = id, count + 1
+            if count % PASS_ENTRIES == 0:
                 await asyncio.sleep(0)

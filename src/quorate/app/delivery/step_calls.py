@@ -29,10 +29,8 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.errors import CallFailed, InvalidArgument, Moved, QuorateError
 
-__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "STEP", "StepCall", "verdict_of"]
+__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "verdict_of"]
 
-STEP: Final = b"step"
-"""The ``message`` of such a call. ``sender`` is the run, and ``after`` the epoch of the run's owner."""
 SKIPPED: Final = 127
 ERASED: Final = 126
 DIFFERENT: Final = 125

@@ -1,46 +1,121 @@
-"""Chores (stored work with a due time), and the possible results of an attempt at one. Pure."""
+"""An item of stored work, the kinds of such work, and the verdicts on an attempt. Pure.
+
+::
+
+    stored ──▶ scheduled ──▶ queued ──▶ starting ──▶ running ──▶ verdict
+       ▲           ▲           ▲                                    │
+       └───────────┴───────────┴──────────── held ◀─────────────────┘
+
+* stored: only its row exists. The store is authoritative, so a worker may forget any item that does not run.
+* scheduled: it is due soon, and waits in the timers of ``scheduler.py``.
+* queued: it is due, and waits in ``fair_queue.py`` for its receiver or for a budget.
+* starting: ``dispatcher.py`` has given it a task, and it counts against its budget.
+* running: it has run for so long that another item may start.
+* held: an operator is changing its rows.
+
+An attempt reads the row first, so an outdated item does no harm.
+"""
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, TypeAlias
+import abc
+import math
+from collections.abc import Hashable
+from typing import Final, Literal, NamedTuple, TypeAlias, final
 
-from quorate.app.core.records.messages import PAIR_BYTES
 from quorate.app.core.records.slots import Claim, SlotId
+from quorate.app.delivery.fair_queue import Lane, ReceiverQueue
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.state.store import Address, Kind
+from quorate.app.state.store import Address, Entry, Kind
 from quorate.errors import QuorateError
 
-__all__ = ["Absent", "Chore", "Done", "Failed", "Group", "Later", "Prevented", "Routed", "Source", "Verdict"]
+__all__ = [
+    "ROUTING", "Absent", "Done", "Failed", "ItemId", "Later", "Prevented", "Queue", "Routed", "Verdict", "WorkItem",
+    "WorkKind",
+]  # fmt: skip
 
-Group: TypeAlias = Literal["reminder", "message", "sweep"]
-Source: TypeAlias = tuple[OwnedSlot, Group]
-"""The rows from which chores can be read again."""
+ItemId: TypeAlias = tuple[OwnedSlot, bytes, Kind, bytes]
+"""The slot, the key, and the kind and the name of the entry."""
+Queue: TypeAlias = "ReceiverQueue[WorkItem]"
+
+ROUTING: Final = Lane(16, 16, is_routing=True)
+"""The lane of the items whose receiver is not known yet, or has no worker."""
 
 
-class Chore(NamedTuple):
-    """A timed entry to handle. All messages of one pair are one chore, named after the pair."""
+@final
+class WorkItem:
+    """A reminder, a sweep, or all messages of one pair."""
 
-    owned: OwnedSlot
-    key: bytes
-    kind: Kind
-    name: bytes
+    __slots__ = (
+        "due", "entry_kind", "failures", "is_due_again", "is_held", "is_urgent", "key", "kind", "name", "owned",
+        "queue", "receiver", "state",
+    )  # fmt: skip
 
-    @classmethod
-    def of(cls, owned: OwnedSlot, key: bytes, kind: Kind, name: bytes) -> Chore:
-        """Return the chore of an entry."""
-        return cls(owned, key, kind, name[:PAIR_BYTES] if kind == "message" else name)
+    queue: Queue
+    """In which it is queued, or from which it has started."""
+
+    def __init__(self, id: ItemId, kind: WorkKind) -> None:
+        self.owned, self.key, self.entry_kind, self.name = id
+        self.kind = kind
+        self.state: Literal["stored", "scheduled", "queued", "starting", "running", "held"] = "stored"
+        self.due = math.inf
+        """For when it is scheduled, now or as soon as it leaves the dispatcher."""
+        self.is_due_again = False
+        """Whether more of it was stored during its attempt."""
+        self.failures = 0
+        self.receiver: Address | None = None
+        """The receiver at its last failure."""
+        self.is_held = self.is_urgent = False
+        """Whether an operator holds it or waits for that, and whether one has just released it."""
 
     @property
-    def source(self) -> Source:
-        """Where the chore is stored."""
-        kind = self.kind
-        return self.owned, kind if kind == "reminder" or kind == "message" else "sweep"
+    def source(self) -> tuple[OwnedSlot, WorkKind]:
+        """The rows from which it can be read again."""
+        return self.owned, self.kind
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether it has failed, and waits for its next attempt."""
+        return self.failures > 0 and self.due < math.inf
+
+
+class WorkKind(abc.ABC):
+    """How the entries of some kinds are queued and attempted. :meth:`Scheduler.register` adds one to a worker."""
+
+    entry_kinds: tuple[Kind, ...]
+    name_bytes: int | None = None
+    """Entries whose names share this many bytes are one item."""
+    is_replaced = False
+    """Whether a write of an entry replaces its item, with the due time and the failures."""
+    for_next_owner: bytes | None = None
+    """The name of an entry that is handled only if it is read with its slot."""
+
+    def receiver_of(self, entry: Entry) -> Address | None:
+        """Return the receiver of an entry, if that is another key."""
+        return None
+
+    def count_ahead(self, queue: Queue) -> int:
+        """Return how many items wait with this queue for the store alone. Reading pauses while they are many."""
+        return 0
+
+    @abc.abstractmethod
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+        """Return the lane of a due item, the component whose budget it uses, and the receiver for which it waits."""
+
+    @abc.abstractmethod
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """Read an item from the store, and do it. An exception counts as :class:`Prevented`."""
+
+    @abc.abstractmethod
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """Return the action of an item in ``quorate app status``."""
 
 
 class Done(NamedTuple):
-    """The work has taken effect, or there was none."""
+    """The work has taken effect, or there was none. More of it may be due now, or at a later time."""
 
     has_more: bool = False
+    due: float | None = None
 
 
 class Later(NamedTuple):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections.abc import Callable
 from typing import Final, final
@@ -19,6 +20,7 @@ from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.clock import Clock
 from quorate.app.placement.table import Table
 from quorate.app.state.runs import RUNNING
+from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Listed, Row, StateStore
 from quorate.app.transport.waiting import wait_for
 
@@ -61,20 +63,20 @@ class BacklogCounter:
 
     async def _count_rows(self, component: str, kind: Listed, time_of: Callable[[Row], float]) -> WorkCount:
         """Count the rows of one kind. Reminders count only if they are due."""
-        pile, after, limit, read, size = WorkCount(), None, FIRST_PAGE_ROWS, 0, 0
-        while read < ROWS_MAX and size < BYTES_MAX:
-            rows = await self._store.entries(component, kind, None, after, limit)
+        pile, read, size = WorkCount(), 0, 0
+        scan = PacedScan(functools.partial(self._store.entries, component, kind, None), FIRST_PAGE_ROWS)
+        async for rows in scan:
             now = self._clock.now()
             for row in rows:
                 age = now - time_of(row)
                 if kind != "reminder" or (age >= 0 and row.name != RUNNING):  # the clock of a sender may be ahead
                     pile.count, pile.age = pile.count + 1, max(pile.age, age)
-            if len(rows) < limit:
-                return pile
             sizes = [len(row.key) + len(row.value or b"") + 1 for row in rows]
-            after, read, size = rows[-1], read + len(rows), size + sum(sizes)
-            limit = min(PAGE_ROWS, 1 + PAGE_BYTES // max(sizes), ROWS_MAX - read)
-        pile.is_partial = True
+            read, size = read + len(rows), size + sum(sizes)
+            if read >= ROWS_MAX or size >= BYTES_MAX:
+                break
+            scan.limit = min(PAGE_ROWS, 1 + PAGE_BYTES // max(sizes), ROWS_MAX - read)
+        pile.is_partial = not scan.is_done
         return pile
 
     async def _count_overdue(self, component: str) -> WorkCount:

@@ -1,21 +1,22 @@
-"""A worker's background checks: ``health()`` of its components, and stored components that no worker declares."""
+"""Calls ``health()`` of the active keys, and finds stored components that no worker declares."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
-from typing import Final
+from typing import Final, final
 
 from quorate.app.model.component import Component
 from quorate.app.placement.table import Table
 from quorate.app.runtime.activation import Activation
-from quorate.app.runtime.host import HEALTH_SECONDS, Host
+from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import run_standalone
+from quorate.app.stats.problems import describe_error
 
-__all__ = ["watch_declarations", "watch_health"]
+__all__ = ["KeyChecks", "warn_undeclared"]
 
 PAUSE_SECONDS: Final = 5.0
+HEALTH_SECONDS: Final = 5.0
 BATCH_KEYS: Final = 100
 BATCH_SECONDS: Final = 0.1
 """Checks run in batches, because a worker may have a hundred thousand active keys, whose calls take priority."""
@@ -23,56 +24,73 @@ BATCH_SECONDS: Final = 0.1
 _log = logging.getLogger("quorate.app")
 
 
-async def watch_health(host: Host) -> None:
-    """Show in ``quorate app status`` which active keys raise in ``health()``. Never returns."""
-    runtime, problems = host.environment.runtime, host.environment.problems
-    failing: set[Activation] = set()
+@final
+class KeyChecks:
+    """Asks the active keys of one worker whose components define ``health()``."""
 
-    async def ask(activation: Activation) -> None:
-        try:
-            await activation.component.health()
-        except Exception as error:
-            if activation not in failing:
-                raise  # its traceback is logged once
-            problems.add(activation.owned, activation.key, "health", f"{type(error).__name__}: {error}")
-        else:
-            forget(activation)
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._runtime = host.environment.runtime
+        self._problems = host.environment.problems
+        self._failing: set[Activation] = set()
 
-    async def check(activation: Activation) -> None:
-        where = f"{activation}: health()"
-        if not activation.is_open:
-            forget(activation)
-        elif error := await run_standalone(runtime, None, where, lambda: ask(activation), HEALTH_SECONDS):
-            failing.add(activation)
-            problems.add(activation.owned, activation.key, "health", error)
+    def _active(self) -> list[Activation]:
+        slots = [owned for owned in self._host.owned.values() if owned.definition.cls.health is not Component.health]
+        return [activation for owned in slots for activation in owned.activations.values()]
 
-    def forget(activation: Activation) -> None:
-        if activation in failing:
-            failing.remove(activation)
-            problems.remove(activation.owned, activation.key, "health")
+    async def ask_all(self) -> dict[str, str]:
+        """Return the error of each key whose ``health()`` raises now."""
+        asked = [activation for activation in self._active() if activation.is_open]
+        errors = await asyncio.gather(
+            *(
+                run_standalone(self._runtime, None, f"{one}: health()", one.component.health, HEALTH_SECONDS)
+                for one in asked
+            )
+        )
+        return {repr(one): describe_error(error) for one, error in zip(asked, errors, strict=True) if error is not None}
 
-    while True:
-        await asyncio.sleep(PAUSE_SECONDS)
-        slots = [owned for owned in host.owned.values() if owned.definition.cls.health is not Component.health]
-        pending = list(failing.union(*(owned.activations.values() for owned in slots)))
+    async def update_problems(self) -> float:
+        """Show in ``quorate app status`` which keys raise in ``health()``. Returns when to repeat that."""
+        pending = list(self._failing.union(self._active()))
         while pending:
-            await asyncio.gather(*map(check, pending[-BATCH_KEYS:]), asyncio.sleep(BATCH_SECONDS))
+            await asyncio.gather(*map(self._check, pending[-BATCH_KEYS:]), asyncio.sleep(BATCH_SECONDS))
             del pending[-BATCH_KEYS:]
+        return PAUSE_SECONDS
+
+    async def _check(self, activation: Activation) -> None:
+        async def ask() -> None:
+            try:
+                await activation.component.health()
+            except Exception as error:
+                if activation not in self._failing:
+                    raise  # its traceback is logged once
+                self._problems.add(activation.owned, activation.key, "health", f"{type(error).__name__}: {error}")
+            else:
+                self._forget(activation)
+
+        if not activation.is_open:
+            self._forget(activation)
+        elif error := await run_standalone(self._runtime, None, f"{activation}: health()", ask, HEALTH_SECONDS):
+            self._failing.add(activation)
+            self._problems.add(activation.owned, activation.key, "health", error)
+
+    def _forget(self, activation: Activation) -> None:
+        if activation in self._failing:
+            self._failing.remove(activation)
+            self._problems.remove(activation.owned, activation.key, "health")
 
 
-async def watch_declarations(app: str, table: Table, own: Iterable[str]) -> None:
-    """Warn once about each stored component that no worker declares. Never returns.
+def warn_undeclared(app: str, table: Table, known: set[str]) -> float:
+    """Warn about each stored component that no worker declares, and add it to ``known``. Returns when to repeat that.
 
     In a rolling upgrade this becomes true only when the last old worker has left.
     """
-    known = {"jobs", *own}
-    while True:
-        for name in sorted(table.declarations.keys() - known):
-            if not any(name in worker.offers for worker in table.workers.values()):
-                known.add(name)
-                _log.warning(
-                    "the app %s has a stored component %s that no worker declares, so its state and reminders are not "
-                    "used; if its class was renamed, declare it with name=%r",
-                    app, name, name,
-                )  # fmt: skip
-        await asyncio.sleep(PAUSE_SECONDS)
+    for name in sorted(table.declarations.keys() - known):
+        if not any(name in worker.offers for worker in table.workers.values()):
+            known.add(name)
+            _log.warning(
+                "the app %s has a stored component %s that no worker declares, so its state and reminders are not "
+                "used; if its class was renamed, declare it with name=%r",
+                app, name, name,
+            )  # fmt: skip
+    return PAUSE_SECONDS

@@ -29,7 +29,7 @@ from quorate.app.runtime.host import Host
 from quorate.errors import ConfigError
 from quorate.node.metrics import MISSING
 
-__all__ = ["BUCKETS", "CallStatistics", "Histogram", "Source", "add_to_registry", "merge_processes", "share_metrics"]
+__all__ = ["BUCKETS", "CallStatistics", "Histogram", "MetricsFile", "Source", "add_to_registry", "merge_processes"]
 
 MULTIPROCESS: Final = "PROMETHEUS_MULTIPROC_DIR"
 SHARE_SECONDS: Final = 2.0
@@ -268,28 +268,36 @@ def merge_processes(texts: Mapping[str, str]) -> list[Any]:
     return list(families.values())
 
 
-async def share_metrics(app: str) -> None:
-    """In the multiprocess mode, keep this worker's metrics in a file for the process that is scraped. Never returns.
+@final
+class MetricsFile:
+    """In the multiprocess mode, keeps this worker's metrics in a file for the process that is scraped.
 
     The files of prometheus-client cannot hold them: they would keep the last health status of a dead worker forever.
     """
-    path, has_warned = None, False
-    try:
-        while True:
-            if app in _shared:
-                folder, source = _shared[app]
-                path = folder / str(os.getpid())
-                try:
-                    await asyncio.to_thread(_write_shared, path, source)
-                except OSError as error:
-                    if not has_warned:
-                        _log.warning("cannot write the metrics of this worker for other processes: %s", error)
-                    has_warned = True
-            await asyncio.sleep(SHARE_SECONDS)
-    finally:
-        if path is not None:
+
+    def __init__(self, app: str) -> None:
+        self._app = app
+        self._path: Path | None = None
+        self._has_warned = False
+
+    async def write(self) -> float:
+        """Write the file, if this mode is used. Returns when to repeat that."""
+        if self._app in _shared:
+            folder, source = _shared[self._app]
+            self._path = folder / str(os.getpid())
+            try:
+                await asyncio.to_thread(_write_shared, self._path, source)
+            except OSError as error:
+                if not self._has_warned:
+                    _log.warning("cannot write the metrics of this worker for other processes: %s", error)
+                self._has_warned = True
+        return SHARE_SECONDS
+
+    def close(self) -> None:
+        """Delete the file."""
+        if self._path is not None:
             with contextlib.suppress(OSError):
-                path.unlink()
+                self._path.unlink()
 
 
 def _text(sources: list[Source]) -> str:

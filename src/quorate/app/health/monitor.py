@@ -109,26 +109,25 @@ class HealthMonitor:
         self._scraped_at = -math.inf
         self._snapshot: Snapshot | None = None
 
-    async def run(self, name: str) -> None:
-        """Keep the health data of the worker with this name up to date. Never returns."""
-        try:
-            while True:
-                now = time.monotonic()
-                for outcomes in self.host.environment.problems.outcomes.values():
-                    outcomes.mark(now)
-                self._probe.refresh(PROBE_SECONDS if self._is_store_up else TICK_SECONDS)
-                # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
-                pause = max(100 * self._count_seconds * len(self._table.workers), COUNT_SECONDS)
-                pause = min(pause, COUNT_SECONDS_MAX)
-                if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
-                    self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
-                report = self._facts(backlog_age_max=pause + STALE_SECONDS)
-                self._snapshot = Snapshot(now, judge(self._table, {name: report}), report, unowned_slots(self._table))
-                await asyncio.sleep(TICK_SECONDS)
-        finally:
-            self._snapshot = None
-            self._probe.cancel()
-            self._count.cancel()
+    def update(self, name: str) -> float:
+        """Bring the health data of the worker with this name up to date. Returns when to repeat that."""
+        now = time.monotonic()
+        for outcomes in self.host.environment.problems.outcomes.values():
+            outcomes.mark(now)
+        self._probe.refresh(PROBE_SECONDS if self._is_store_up else TICK_SECONDS)
+        # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
+        pause = min(max(100 * self._count_seconds * len(self._table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
+        if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
+            self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
+        report = self._facts(backlog_age_max=pause + STALE_SECONDS)
+        self._snapshot = Snapshot(now, judge(self._table, {name: report}), report, unowned_slots(self._table))
+        return TICK_SECONDS
+
+    def close(self) -> None:
+        """End the running checks, and forget the last snapshot."""
+        self._snapshot = None
+        self._probe.cancel()
+        self._count.cancel()
 
     def scrape(self) -> Snapshot | None:
         """Return the latest snapshot, or None if there is no recent one. Any thread may call this."""

@@ -8,6 +8,7 @@ former builder can do no harm.
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import secrets
 import time
@@ -26,6 +27,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import WORKERS, Worker
 from quorate.app.runtime.host import Host
+from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.errors import Moved, QuorateError, Unsupported
 
@@ -68,8 +70,8 @@ class Builder:
         self._generation = generation
         self._settled: tuple[int, int] | None = None
         """The :meth:`_situation` in which the builder last found no work to do."""
-        self._prepared = ""
-        self._warning = ""
+        self._prepared = self._warning = ""
+        self._should_retry = False
 
     def _situation(self) -> tuple[int, int] | None:
         """Return None unless this worker is the builder. Each write of the record changes the result."""
@@ -81,32 +83,28 @@ class Builder:
         """Whether there may be work that needs neither a repair nor other workers."""
         return self._situation() not in (None, self._settled)
 
-    async def run(self) -> None:
-        """Build whenever this worker owns slot 0. Never returns."""
-        should_retry = False
-        while True:
-            situation, pause = self._situation(), RETRY_SECONDS
-            if situation is None:
-                claim = self._table.claim(self._name, 0)
-                if (
-                    claim is not None and claim.worker == self._index_client.local_worker()
-                ):  # the host is about to own it
-                    pause = MOVED_SECONDS
-            elif should_retry or situation != self._settled:
-                try:
-                    is_done, should_retry = await self._step()
-                    if not is_done:
-                        continue
-                    self._settled, self._warning = situation, ""
-                except Moved:
-                    pause = MOVED_SECONDS
-                except Exception as error:  # a custom store may raise anything
-                    self._settled, should_retry = situation, True
-                    self._warn(f"the indexes of {self._name} cannot be built now: {error}", error)
-                if self._situation() != situation:
-                    await asyncio.sleep(MOVED_SECONDS)
-                    continue
-            await self._index_client.watcher.change(pause)
+    async def advance(self) -> float:
+        """Take the next step of a build, if this worker owns slot 0. Returns when to repeat that."""
+        situation, pause = self._situation(), RETRY_SECONDS
+        if situation is None:
+            claim = self._table.claim(self._name, 0)
+            is_arriving = claim is not None and claim.worker == self._index_client.local_worker()
+            return MOVED_SECONDS if is_arriving else pause
+        if self._should_retry or situation != self._settled:
+            try:
+                is_done, self._should_retry = await self._step()
+                if not is_done:
+                    return 0.0
+                self._settled, self._warning = situation, ""
+            except Moved:
+                pause = MOVED_SECONDS
+            except Exception as error:  # a custom store may raise anything
+                self._settled, self._should_retry = situation, True
+                self._warn(f"the indexes of {self._name} cannot be built now: {error}", error)
+            if self._situation() != situation:
+                await asyncio.sleep(MOVED_SECONDS)
+                return 0.0
+        return pause
 
     def _warn(self, text: str, error: Exception | None = None) -> None:
         if text != self._warning:
@@ -146,27 +144,28 @@ class Builder:
                     self._name, name, misfit.shown, misfit.error,
                 )  # fmt: skip
 
-    async def _scan(self, builds: Builds, start: bytes | None) -> Builds:
+    async def _scan(self, builds: Builds, start: bytes) -> Builds:
         """Visit keys for a while, and return the record with the progress."""
         building = builds.select("building")
         if self._prepared != builds.scan:
             await self._prepare(building)
             self._prepared = builds.scan
         count, save_at = builds.keys, time.monotonic() + SAVE_SECONDS
-        while start is not None and (count == builds.keys or time.monotonic() < save_at):
-            began = time.monotonic()
-            try:
-                keys = await self._store.keys(self._name, start, PAGE_KEYS)
+        scan, next = scan_keys(functools.partial(self._store.keys, self._name), start, PAGE_KEYS), start
+        try:
+            async for keys in scan:
                 misfits, has_calls = await self._reindex(builds, keys)
-            except QuorateError:
-                if count == builds.keys:
-                    raise
-                break  # keep the progress
-            building = {name: build.with_misfits(misfits[name]) for name, build in building.items()}
-            count, start = count + len(keys), keys[-1] + b"\0" if len(keys) == PAGE_KEYS else None
-            if has_calls and start is not None:
-                await asyncio.sleep(min((time.monotonic() - began) * REST_FACTOR, SAVE_SECONDS))
-        return replace(builds, indexes=builds.indexes | building, next=start, keys=count)
+                building = {name: build.with_misfits(misfits[name]) for name, build in building.items()}
+                count, next = count + len(keys), keys[-1] + b"\0"
+                if has_calls:
+                    await scan.rest(REST_FACTOR)
+                if time.monotonic() >= save_at:
+                    break
+        except QuorateError:
+            if count == builds.keys:
+                raise
+            scan.is_done = False  # keep the progress
+        return replace(builds, indexes=builds.indexes | building, next=None if scan.is_done else next, keys=count)
 
     async def _finish(self, builds: Builds) -> Builds:
         """After the scan, try the misfits again, and seal the indexes that have none."""

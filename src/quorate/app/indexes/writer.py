@@ -34,20 +34,12 @@ RECENT_SECONDS: Final = 600.0
 
 @final
 class IndexWriter:
-    """Fills ``indexers``, which has an entry for each component that declares an index or may have rows of one."""
+    """Gives ``storage.indexers`` an entry for each component that declares an index or may have rows of one."""
 
-    def __init__(
-        self,
-        definitions: Mapping[str, Definition],
-        indexers: dict[str, Indexer],
-        binding: Binding,
-        host: Host,
-        index_client: IndexClient,
-        guard: FormatGuard,
-    ) -> None:
+    def __init__(self, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard) -> None:
         self.queries: Final = QueryServer(binding.client, index_client.watcher.table, binding.store)
-        self._definitions = definitions
-        self._indexers = indexers
+        self._definitions = definitions = host.definitions
+        self._indexers = indexers = host.storage.indexers
         self._binding = binding
         self._host = host
         self._index_client = index_client
@@ -105,7 +97,8 @@ class IndexWriter:
             definition, generation = self._definitions[component], self._binding.record.generation
             builder = Builder(definition, client, self._host, self._index_client, self._guard, store, generation)
             self._builders[component] = builder
-            self._tasks.append(self._host.environment.tasks.start(builder.run()))
+            self._index_client.watcher.listen((changed := asyncio.Event()).set)
+            self._tasks.append(self._host.environment.tasks.repeat(builder.advance, wake=changed))
 
     async def _record_leftovers(self, store: IndexStore, recorded: Container[str]) -> bool:
         """Give a record to each component whose rows came with an import or an adoption. Returns whether one had any.
@@ -185,7 +178,7 @@ class IndexWriter:
             if isinstance(outcome, BaseException):
                 raise outcome
             misfits += [(key, owned.describe(key), name, error) for name, error in outcome.items()]
-        calls = sum(outcomes.total for outcomes in self._host.environment.problems.outcomes.values())
+        calls = self._host.environment.problems.calls
         has_calls, self._calls[component] = self._calls.get(component, calls) != calls, calls
         return Reindexed(misfits, has_calls)
 

@@ -13,13 +13,13 @@ import msgspec
 from quorate.app.core.records.slots import Offer, SlotId
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.runner import Runner
-from quorate.app.model.clock import Alarm
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State
 from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall, Refused
 from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.runtime.timer_heap import TimerHeap
 from quorate.errors import QuorateError
 
 __all__ = ["JobScheduler"]
@@ -48,7 +48,8 @@ class JobScheduler:
         self._leaving: dict[Runner, float] = {}
         """The jobs that start no more runs here, with the monotonic time at which their runs are interrupted."""
         host.listen(self._slot_changed)
-        self._task = host.environment.tasks.start(self._run())
+        self._next_steps: TimerHeap[SlotId] = TimerHeap(host.environment.runtime.clock, lambda *_: self._changed.set())
+        self._task = host.environment.tasks.repeat(self._advance, wake=self._changed)
 
     def offer(self) -> Offer:
         """Return what this worker announces about its jobs."""
@@ -59,7 +60,7 @@ class JobScheduler:
     def is_waiting(self) -> bool:
         """Whether the scheduler is idle until its next timer. A test's clock may be about to fire that timer."""
         is_busy = any(runner.tasks for runner in self.runners.values())
-        return not (is_busy or self._stepping or self._changed.is_set())
+        return self._next_steps.is_idle and not (is_busy or self._stepping or self._changed.is_set())
 
     @property
     def is_idle(self) -> bool:
@@ -69,35 +70,27 @@ class JobScheduler:
     def close(self) -> None:
         """Start no more steps."""
         self._task.cancel()
+        self._next_steps.close()
 
     def _slot_changed(self, slot_id: SlotId) -> None:
         for runner in self._slots.get(slot_id, ()):
             self._leaving.pop(runner, None)
             runner.own(self._host.owned.get(slot_id))
 
-    async def _run(self) -> None:
-        loop, clock = asyncio.get_running_loop(), self._host.environment.runtime.clock
-        while True:
-            self._changed.clear()
-            slots = [self._host.owned[slot_id] for slot_id in self._slots if slot_id in self._host.owned]
-            candidates = self._table.candidates(self._definition.name)
-            can_move = any(worker.node not in self._table.cordons for worker in candidates)
-            staying, due = {worker.name for worker in candidates}, math.inf
-            for owned in slots:
-                if not owned.closing:
-                    claim = self._table.claim(*owned.slot_id)
-                    # Right after a hand-over, the table may still show the claim of the former owner.
-                    is_leaving = claim is not None and claim.epoch == owned.epoch and claim.worker not in staying
-                    self._prepare_move(owned, can_move and is_leaving)
-                    due = min(due, self._start_steps(owned))
-            alarms: list[Alarm] = [loop.call_later(POLL_SECONDS, self._changed.set)]
-            if due < math.inf:
-                alarms.append(clock.call_later(max(due - clock.now(), 0.0), self._changed.set))
-            try:
-                await self._changed.wait()
-            finally:
-                for alarm in alarms:
-                    alarm.cancel()
+    def _advance(self) -> float:
+        candidates = self._table.candidates(self._definition.name)
+        can_move = any(worker.node not in self._table.cordons for worker in candidates)
+        staying = {worker.name for worker in candidates}
+        for slot_id in self._slots:
+            self._next_steps.discard(slot_id)
+            if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
+                claim = self._table.claim(*slot_id)
+                # Right after a hand-over, the table may still show the claim of the former owner.
+                is_leaving = claim is not None and claim.epoch == owned.epoch and claim.worker not in staying
+                self._prepare_move(owned, can_move and is_leaving)
+                if (due := self._start_steps(owned)) < math.inf:
+                    self._next_steps.add(slot_id, due)
+        return POLL_SECONDS
 
     def _prepare_move(self, owned: OwnedSlot, is_leaving: bool) -> None:
         """Stop a slot's jobs if the worker is leaving. Async jobs continue while a job in a thread holds the slot."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Final, Protocol
 
-__all__ = ["Alarm", "Clock", "outside_clock", "use_outside"]
+__all__ = ["Alarm", "Clock", "MonotonicClock", "outside_clock", "use_outside"]
 
 
 class Alarm(Protocol):
@@ -32,6 +32,16 @@ class Clock:
     def call_later(self, seconds: float, function: Callable[[], object]) -> Alarm:
         """Have the event loop call a function after some time."""
         return asyncio.get_running_loop().call_later(seconds, function)
+
+
+class MonotonicClock(Clock):
+    """The clock of time limits and of idle keys, which tests do not advance."""
+
+    can_jump = False
+
+    def now(self) -> float:
+        """Return the seconds of ``time.monotonic()``."""
+        return time.monotonic()
 
 
 _test_clocks: Final[list[Clock]] = []

@@ -94,6 +94,7 @@ class Definition(BaseDefinition):
                 "state='store' have keys to find"
             )
         self.is_always_active: Final = declaration.kind != "sharded"
+        self.is_daemon: Final = declaration.kind.startswith("daemon")
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None

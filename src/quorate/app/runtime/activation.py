@@ -51,7 +51,7 @@ class Activation(Mailbox):
     """An active key. ``on_failure`` is called if the key needs a new instance."""
 
     __slots__ = (
-        "__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "number", "owned",
+        "__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "owned",
     )  # fmt: skip
 
     def __init__(
@@ -61,7 +61,6 @@ class Activation(Mailbox):
         key: bytes,
         component: Component[Any],
         on_failure: Callable[[Activation], None],
-        number: int,
     ) -> None:
         state = StateView(owned.state.open(key, owned.describe(key)), owned.definition)
         Mailbox.__init__(self, environment, component, state)
@@ -69,8 +68,6 @@ class Activation(Mailbox):
         component.epoch, component.state, component._activation = owned.epoch, state, self
         self.owned = owned
         self.key = key
-        self.number = number
-        """Tells the activations of one worker apart."""
         self.ending: asyncio.Future[None] | None = None
         self._on_failure = on_failure
         self.activating: asyncio.Task[None] | None = None

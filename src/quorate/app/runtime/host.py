@@ -11,38 +11,30 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import heapq
-import itertools
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import FLOOD_SHARE, BaseHost
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Claim, SlotId
-from quorate.app.core.records.wire import Call, SendAnswer
-from quorate.app.delivery import reminders
-from quorate.app.delivery.dispatcher import Courier
-from quorate.app.delivery.inbox import IncomingMessage
-from quorate.app.delivery.outbox import Outbox
-from quorate.app.delivery.poison import PoisonDetector
-from quorate.app.delivery.step_calls import STEP, StepCall
-from quorate.app.delivery.work import Chore, Done, Verdict
+from quorate.app.core.records.wire import STEP, Call, SendAnswer
+from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.methods import Method
-from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.activation import CANCEL_SECONDS, DEACTIVATE_SECONDS, Activation
 from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.incoming import Cast, Incoming, Stream
 from quorate.app.runtime.invocation import Invocation
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.runtime.standalone import run_standalone
+from quorate.app.runtime.timer_heap import TimerHeap
 from quorate.app.state.key import Storage
+from quorate.app.state.store import Entry
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["Host"]
@@ -56,17 +48,31 @@ PARKED_MAX: Final = 10_000
 """The maximum number of parked calls for one slot."""
 ACTIVATING_MAX: Final = 64
 """How many keys of one component are activated at a time. The others wait, for example after the loss of a worker."""
-SWEEP_SECONDS: Final = 1.0
+IDLE_SLACK_SECONDS: Final = 1.0
+"""How much later than declared an idle key may be deactivated."""
 EVICT_TRIES: Final = 64
 """How many active keys are checked to find an idle one when ``max_active`` is reached."""
 RESTART_SECONDS: Final = 1.0
 """Pause before a failed singleton or daemon is activated again."""
-HEALTH_SECONDS: Final = 5.0
-
-IdleCheck: TypeAlias = tuple[float, int, SlotId, bytes]
-"""When to look at an activation, and its number, slot and key. The garbage collector skips tuples of such values."""
 
 _log = logging.getLogger("quorate.app")
+
+
+class StoredWork(Protocol):
+    """Finds and runs the reminders, messages and sweeps of slots; see ``delivery/scheduler.py``."""
+
+    def own(self, owned: OwnedSlot) -> None: ...
+    def disown(self, owned: OwnedSlot) -> None: ...
+    def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None: ...
+
+
+class StoredWorkReceiver(Protocol):
+    """Turns calls that carry stored work of other keys into invocations; see ``delivery/inbox.py``."""
+
+    message_class: Any
+    poison: Any
+
+    def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> Incoming: ...
 
 
 @final
@@ -74,16 +80,16 @@ class Host(BaseHost):
     """Serves the calls for the slots in ``owned``."""
 
     owned: dict[SlotId, OwnedSlot]
-    poison: PoisonDetector
 
     def __init__(
         self,
         definitions: Mapping[str, Definition],
         environment: Environment,
         storage: Storage,
-        watcher: TableWatcher,
         caller: Caller,
         provide: Callable[[Definition, Component[Any]], None],
+        stored_work: StoredWork,
+        inbox: StoredWorkReceiver,
     ) -> None:
         methods = {
             method.path: (
@@ -94,8 +100,7 @@ class Host(BaseHost):
             for name, definition in definitions.items()
             for method in definition.methods.values()
         }
-        poison = PoisonDetector(self.is_alive, environment.deadlines)
-        super().__init__(methods, Incoming, IncomingMessage, environment.tasks.starter, poison)
+        super().__init__(methods, Incoming, inbox.message_class, environment.tasks.starter, inbox.poison)
         self._slot_listeners: list[Callable[[SlotId], None]] = []
         self.active: Final = dict.fromkeys(definitions, 0)
         """Number of active keys of each component."""
@@ -105,28 +110,30 @@ class Host(BaseHost):
         self.environment: Final = environment
         self.orphans: Final[dict[SlotId, bool]] = {}
         """The slots of daemons that are gone, with whether this worker should own them; see ``orphans.py``."""
-        self.outbox: Final = Outbox(definitions, watcher.table, caller, environment.problems)
-        self.courier: Final = Courier(environment, watcher, storage.window, self.outbox, self._remind)
-        self._table = watcher.table
-        self._storage = storage
+        self._stored_work = stored_work
+        self._inbox = inbox
+        self.storage: Final = storage
         self._caller = caller
         self._provide = provide
-        self._definitions = definitions
+        self.definitions: Final = definitions
         self._ending: dict[tuple[SlotId, bytes], asyncio.Future[None]] = {}
         """Deactivations and repairs in progress. A key waits for its own, even if its slot was lost and regained."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
         self._activation_limits = {name: asyncio.Semaphore(ACTIVATING_MAX) for name in definitions}
-        self._idle_checks: dict[str, list[IdleCheck]] = {name: [] for name in definitions}
-        self._order = itertools.count()
+        self._idle_checks: dict[str, TimerHeap[bytes]] = {
+            name: TimerHeap(MonotonicClock(), functools.partial(self._check_idle, one), slack=IDLE_SLACK_SECONDS)
+            for name, one in definitions.items()
+        }
+        """When each active key may have become idle. The garbage collector skips timers that hold only a key."""
         self._on_activation_failed: Final = functools.partial(self._deactivate, reason="failed")
 
     # Calls
 
     def unknown_error(self, call: Call) -> Unsupported:
         """Return the answer to a call of a method that this worker does not have."""
-        definition = self._definitions.get(call.method.partition(".")[0])
-        known = ", ".join(self._definitions if definition is None else definition.methods) or "none"
+        definition = self.definitions.get(call.method.partition(".")[0])
+        known = ", ".join(self.definitions if definition is None else definition.methods) or "none"
         return Unsupported(f"this worker has no {call.method}(), only {known}: it runs another version of the app")
 
     def _new_invocation(
@@ -137,7 +144,7 @@ class Host(BaseHost):
             return Cast(call, method, line, self.cast_not_run, arrived_at)
         if call.idempotency_key is None or call.extra is None or call.extra.message != STEP:
             return (Stream if method.is_stream else Incoming)(call, method, line, answer, arrived_at)
-        return StepCall(call, method, self._message_line(method), answer, arrived_at, self.poison, self._table)
+        return self._inbox.receive_step(call, method, self._message_line(method), answer, arrived_at)
 
     def _message_line(self, method: Method) -> Line:
         return self.environment.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)
@@ -186,7 +193,7 @@ class Host(BaseHost):
         """Return the answer to a call for a slot that this worker does not serve."""
         call = incoming.call
         name = incoming.method.component
-        text = f"{describe(self._definitions[name], call.key, call.slot)} does not belong to this worker"
+        text = f"{describe(self.definitions[name], call.key, call.slot)} does not belong to this worker"
         if not self.is_alive():
             text += ", which has lost contact with the cluster; see `quorate status`"
         claim = self._lost.get((name, call.slot), (0, None))[1]
@@ -247,7 +254,7 @@ class Host(BaseHost):
 
     def _drop_cast(self, call: Call, reason: str) -> None:
         component, _, method = call.method.partition(".")
-        definition = self._definitions.get(component)
+        definition = self.definitions.get(component)
         if definition is None:
             _log.warning("%s() was dropped: %s", call.method, reason)
         else:
@@ -256,11 +263,6 @@ class Host(BaseHost):
             )
 
     # Invocations that the worker starts
-
-    async def _remind(self, chore: Chore) -> Verdict:
-        if chore.owned.is_adopted or not chore.owned.definition.has_reminders:
-            return Done()  # it stays for its own daemon, or for a version of the app that handles it
-        return await reminders.deliver(chore, functools.partial(self.invoke, chore.owned, chore.key), self.poison)
 
     def invoke(self, owned: OwnedSlot, key: bytes, invocation: Invocation) -> None:
         """Run an invocation that the worker itself starts. Raises NotHappened."""
@@ -286,7 +288,7 @@ class Host(BaseHost):
                 f"{name} has {definition.declaration.slots} slots, and the caller declares another number: restart it "
                 "with the current version of the app"
             )
-        if self.active[name] >= definition.max_active and not self._evict(name):
+        if self.active[name] >= definition.max_active and not self._evict(definition):
             raise Overloaded(
                 f"{self.active[name]} keys of {name} are active in this worker, and none of them is idle; raise "
                 "max_active, or start more workers"
@@ -299,25 +301,13 @@ class Host(BaseHost):
                 f"{name}: the key {key!r} cannot be decoded: {error}; the caller declares another key type"
             ) from None
         self._provide(definition, component)
-        activation = Activation(self.environment, owned, key, component, self._on_activation_failed, next(self._order))
+        activation = Activation(self.environment, owned, key, component, self._on_activation_failed)
         activation.begin(self._activation_limits[name], self._ending.get((owned.slot_id, key)))
         owned.activations[key] = activation
         self.active[name] += 1
         if not definition.is_always_active:
-            due = activation.used_at + definition.passivate
-            checks = self._idle_checks[name]
-            heapq.heappush(checks, (due, activation.number, owned.slot_id, key))
-            if len(checks) > 2 * self.active[name] + EVICT_TRIES:  # most belong to instances that were replaced
-                checks[:] = [check for check in checks if self._find_active(check) is not None]
-                heapq.heapify(checks)
+            self._idle_checks[name].add(key, activation.used_at + definition.passivate)
         return activation
-
-    def _find_active(self, check: IdleCheck) -> Activation | None:
-        """Return the activation of a check, unless it is ending or has ended."""
-        _, number, slot_id, key = check
-        owned = self.owned.get(slot_id)
-        activation = None if owned is None else owned.activations.get(key)
-        return None if activation is None or activation.number != number or activation.ending else activation
 
     def _deactivate(self, activation: Activation, reason: str, deadline: float | None = None) -> None:
         """End an activation, unless it is ending. Calls that arrive in the meantime go to the next one."""
@@ -333,6 +323,8 @@ class Host(BaseHost):
 
         if activation.ending is None:
             self.active[owned.definition.name] -= 1
+            if self.owned.get(owned.slot_id, owned) is owned:  # otherwise the slot was regained, perhaps with this key
+                self._idle_checks[owned.definition.name].discard(activation.key)
             self._ending[id] = activation.end(reason, deadline)
             self._ending[id].add_done_callback(ended)
 
@@ -372,57 +364,37 @@ class Host(BaseHost):
             else:
                 predecessor.add_done_callback(release)
 
-    async def passivate(self) -> None:
-        """Deactivate keys that have been idle for as long as their component declares. Never returns."""
-        while True:
-            await asyncio.sleep(SWEEP_SECONDS)
-            now = time.monotonic()
-            for name, checks in self._idle_checks.items():
-                idle_seconds = self._definitions[name].passivate
-                while checks and checks[0][0] <= now:
-                    check = heapq.heappop(checks)
-                    if (activation := self._find_active(check)) is None:
-                        continue
-                    if activation.is_busy or activation.used_at + idle_seconds > now:
-                        due = max(activation.used_at + idle_seconds, now + SWEEP_SECONDS)
-                        heapq.heappush(checks, (due, *check[1:]))
-                    else:
-                        self._deactivate(activation, "idle")
+    # Idle keys
 
-    def _evict(self, name: str) -> bool:
+    def _find_active(self, definition: Definition, key: bytes) -> Activation | None:
+        """Return the activation of a sharded key, unless it is ending."""
+        owned = self.owned.get((definition.name, definition.slot_of(key)))
+        activation = None if owned is None else owned.activations.get(key)
+        return None if activation is None or activation.ending else activation
+
+    def _check_idle(self, definition: Definition, key: bytes, due: float) -> None:
+        """Deactivate a key that has been idle for as long as its component declares."""
+        if (activation := self._find_active(definition, key)) is not None:
+            now, idle_at = time.monotonic(), activation.used_at + definition.passivate
+            if activation.is_busy or idle_at > now:
+                self._idle_checks[definition.name].add(key, max(idle_at, now + IDLE_SLACK_SECONDS))
+            else:
+                self._deactivate(activation, "idle")
+
+    def _evict(self, definition: Definition) -> bool:
         """Deactivate one of the least recently used idle keys. Returns whether there was one."""
-        checks = self._idle_checks[name]
-        busy: list[IdleCheck] = []
-        is_evicted = False
-        while checks and len(busy) < EVICT_TRIES and not is_evicted:
-            check = heapq.heappop(checks)
-            if (activation := self._find_active(check)) is None:
+        checks, busy, is_evicted = self._idle_checks[definition.name], list[tuple[bytes, float]](), False
+        while len(busy) < EVICT_TRIES and not is_evicted and (check := checks.pop()) is not None:
+            if (activation := self._find_active(definition, check[0])) is None:
                 continue
             if activation.is_busy:
                 busy.append(check)
-                continue
-            self._deactivate(activation, "idle")
-            is_evicted = True
+            else:
+                self._deactivate(activation, "idle")
+                is_evicted = True
         for check in busy:
-            heapq.heappush(checks, check)
+            checks.add(*check)
         return is_evicted
-
-    async def health(self) -> dict[str, str]:
-        """Call ``health()`` of the active components that define it. Returns the errors by component."""
-        asked = [
-            activation
-            for activation in self.activations()
-            if activation.is_open and type(activation.component).health is not Component.health
-        ]
-        runtime = self.environment.runtime
-        errors = await asyncio.gather(
-            *(run_standalone(runtime, None, f"{one}: health()", one.component.health, HEALTH_SECONDS) for one in asked)
-        )
-        return {
-            repr(activation): f"{error.type}: {error.text}"
-            for activation, error in zip(asked, errors, strict=True)
-            if error is not None
-        }
 
     # Slots
 
@@ -436,13 +408,13 @@ class Host(BaseHost):
 
     def own(self, slot_id: SlotId, epoch: int) -> None:
         """Take over a slot that this worker has claimed."""
-        definition = self._definitions[slot_id[0]]
-        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self._storage, self.courier.written)
+        definition = self.definitions[slot_id[0]]
+        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self.storage, self._stored_work.written)
         owned.is_adopted = slot_id in self.orphans
         self._announce(slot_id)
         definition.extensions.count("slot_taken", definition.name)
         if definition.state == "store" or definition.has_reminders:
-            self.courier.agenda.own(owned)
+            self._stored_work.own(owned)
         if definition.is_always_active:
             self._keep_active(owned)
         self._serve_again(self._parked.pop(slot_id, ()))
@@ -457,7 +429,7 @@ class Host(BaseHost):
         The result is done when the slot can be given up. Code that ignores its interruption does not hold it up.
         """
         owned.closing, owned.is_moving = True, reason == "moved"
-        self.courier.disown(owned)
+        self._stored_work.disown(owned)
         deadline = time.monotonic() + seconds
         self._deactivate_all(owned, reason, deadline)
         if owned.activations:
@@ -517,6 +489,8 @@ class Host(BaseHost):
 
     async def stop(self) -> None:
         """Refuse the calls that still wait, and give casts a moment to reach the next owners."""
+        for checks in self._idle_checks.values():
+            checks.close()
         for slot_id, parked in list(self._parked.items()):
             self._refuse_parked(slot_id, parked, 0)
         if self._forwarding:

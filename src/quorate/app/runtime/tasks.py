@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Coroutine, Generator
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from operator import attrgetter
 from typing import Any, Final, final
 
 from quorate.app.core._core import Starter
+from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.core.variables import current_headers
 from quorate.app.model.context import current
 
 __all__ = ["Tasks"]
+
+FAILURE_SECONDS: Final = 5.0
+"""The pause of a background loop after an unexpected exception."""
+
+_log = logging.getLogger("quorate.app")
 
 
 @final
@@ -86,6 +94,31 @@ class Tasks:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+    def repeat(
+        self, step: Callable[[], float | Awaitable[float]], *, after: float = 0.0, wake: asyncio.Event | None = None
+    ) -> asyncio.Task[None]:
+        """Run a function in the background again and again, the first time ``after`` some seconds.
+
+        It returns the seconds until its next run, which may be infinite. Setting ``wake`` ends a pause early.
+        """
+        return self.start(self._repeat(step, after, wake or asyncio.Event()))
+
+    async def _repeat(self, step: Callable[[], float | Awaitable[float]], seconds: float, wake: asyncio.Event) -> None:
+        while True:
+            if seconds > 0:
+                alarm = self.loop.call_later(min(seconds, FOREVER_SECONDS), wake.set)
+                try:
+                    await wake.wait()
+                finally:
+                    alarm.cancel()
+            wake.clear()
+            try:
+                result = step()
+                seconds = await result if inspect.isawaitable(result) else result
+            except Exception:
+                _log.exception("a background task of this worker has failed, and will be repeated")
+                seconds = FAILURE_SECONDS
 
     async def close(self) -> None:
         """Cancel the background tasks, and give them a moment to end."""

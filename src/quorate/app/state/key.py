@@ -350,7 +350,7 @@ class KeyState(BaseKeyState):
         self.failures += 1
         self.is_loaded, self._cache = False, None
         self._in_doubt = isinstance(error, Indeterminate)
-        # These entries must be checked again: they may be stored, or a chore has seen their pending deletion.
+        # These entries must be checked again: they may be stored, or an attempt has seen their pending deletion.
         soon = self.slot.storage.clock.now() + RECHECK_SECONDS
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
         self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)

@@ -11,8 +11,8 @@ nothing.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -24,10 +24,9 @@ from quorate.aio import Client
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.definition import Definition
 from quorate.app.stats.traffic import Outcomes
-from quorate.app.transport.waiting import wait_for
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "first_line", "read_problems"]
+__all__ = ["PROBLEMS", "UNREACHABLE", "Problem", "Problems", "describe_error", "first_line", "read_problems"]
 
 PROBLEMS: Final = "problems/"
 UNREACHABLE: Final = "ping"
@@ -84,7 +83,7 @@ class Problems:
         self._unreachable: list[Problem] = []
         self._problems: dict[str, dict[ProblemId, Problem]] = {}
         """The problems by component, oldest first."""
-        self._changed = asyncio.Event()
+        self.changed = asyncio.Event()
 
     def add(
         self,
@@ -104,8 +103,7 @@ class Problems:
         if owned.closing or isinstance(error, Moved):
             return  # the next owner or activation continues the work
         if isinstance(error, QuorateError):
-            kind, text = (error.type, error.text) if isinstance(error, CallFailed) else (type(error).__name__, error)
-            error = f"{kind}: {text}"
+            error = describe_error(error)
         component = owned.slot_id[0]
         problems = self._problems.setdefault(component, {})
         id = (owned.slot_id, key, action)
@@ -123,7 +121,7 @@ class Problems:
         if len(problems) > KEPT_MAX:
             del problems[next(iter(problems))]
         if problem != previous:
-            self._changed.set()
+            self.changed.set()
 
     def count(self, event: str, definition: Definition, subject: str, method: str, reason: str) -> None:
         """Log and count work that is not tried again: ``event`` is "interrupted", "dropped" or "set aside"."""
@@ -132,7 +130,7 @@ class Problems:
         id = (definition.name, f"{method}() {event}")
         number = self._counts[id].failures + 1 if id in self._counts else 1
         self._counts[id] = Problem(definition.name, subject, id[1], first_line(reason), number, time.time())
-        self._changed.set()
+        self.changed.set()
 
     def set_unreachable(self, worker: str | None, error: str = "") -> None:
         """Name the worker that this one cannot reach, or None."""
@@ -141,7 +139,7 @@ class Problems:
             if worker is not None:
                 _log.warning("%s", error)
                 self._unreachable = [Problem("", worker, UNREACHABLE, first_line(error), 1, time.time())]
-            self._changed.set()
+            self.changed.set()
 
     def unreachable(self) -> tuple[str, ...]:
         """Return the workers that this one cannot reach."""
@@ -155,6 +153,11 @@ class Problems:
             for problem in problems.values()
             if problem.action == "health"
         }
+
+    @property
+    def calls(self) -> int:
+        """The number of calls that have arrived so far."""
+        return sum(outcomes.total for outcomes in self.outcomes.values())
 
     @property
     def is_empty(self) -> bool:
@@ -175,27 +178,29 @@ class Problems:
         problems = self._problems.get(component, {})
         for id in ids:
             if problems.pop(id, None) is not None:
-                self._changed.set()
+                self.changed.set()
         if not problems:
             self._problems.pop(component, None)
 
-    async def publish(self, write: Callable[[bytes | None], Awaitable[None]]) -> None:
-        """Write the row when it changes, and delete it when no problem is left. Never returns."""
-        while True:
-            # The row is rewritten periodically, because counts expire and a lost session deletes it.
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(self._changed.wait(), 10 * WRITE_SECONDS if self._counts or self._unreachable else None)
-            self._changed.clear()
-            rows = [problem for problems in self._problems.values() for problem in problems.values()]
-            oldest = time.time() - COUNTED_SECONDS
-            self._counts = {id: count for id, count in self._counts.items() if count.failed_at > oldest}
-            rows += [*self._counts.values(), *self._unreachable]
-            try:
-                await write(msgspec.json.encode(rows) if rows else None)
-            except QuorateError as error:
-                _log.debug("cannot write the problems of this worker: %s", error)
-                self._changed.set()
-            await asyncio.sleep(WRITE_SECONDS)
+    async def publish(self, write: Callable[[bytes | None], Awaitable[None]]) -> float:
+        """Write the row, or delete it if no problem is left. Returns when to repeat that, unless ``changed`` is set."""
+        rows = [problem for problems in self._problems.values() for problem in problems.values()]
+        oldest = time.time() - COUNTED_SECONDS
+        self._counts = {id: count for id, count in self._counts.items() if count.failed_at > oldest}
+        rows += [*self._counts.values(), *self._unreachable]
+        try:
+            await write(msgspec.json.encode(rows) if rows else None)
+        except QuorateError as error:
+            _log.debug("cannot write the problems of this worker: %s", error)
+            self.changed.set()
+        await asyncio.sleep(WRITE_SECONDS)
+        # Counts expire, and a lost session deletes the row.
+        return 10 * WRITE_SECONDS if self._counts or self._unreachable else math.inf
+
+
+def describe_error(error: QuorateError) -> str:
+    """Return the type and the text of an error, or of the user's exception that it stands for."""
+    return f"{error.type}: {error.text}" if isinstance(error, CallFailed) else f"{type(error).__name__}: {error}"
 
 
 def first_line(error: str, length_max: int = ERROR_MAX) -> str:

@@ -19,11 +19,11 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, WAIT_SECONDS
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.wire import Call, Extra
+from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import next_step, worker_lost
-from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, STEP, verdict_of
+from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
@@ -178,7 +178,7 @@ class Attempt:
 
     async def _begin_trial(self, stack: contextlib.AsyncExitStack) -> bool:
         """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
-        site, entry, poison = self._site, self.entry, self._site.engine.host.poison
+        site, entry, poison = self._site, self.entry, self._site.engine.poison
         trial = (
             "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
         )

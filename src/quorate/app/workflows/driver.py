@@ -21,7 +21,6 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.delivery.work import Chore
 from quorate.app.model.component import Component
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import InternalCall, Invocation, Refused
@@ -308,11 +307,11 @@ class Driver:
         if activation.owned.closing or (self._is_at_rest and self._stored.state.refusal is None):
             return
         for name in (RUNNING, TIMER):
-            chore = Chore(activation.owned, activation.key, "reminder", name)
+            item = engine.dispatcher.scheduler.find(activation.owned, activation.key, "reminder", name)
             if self._failure is None or isinstance(self._failure, (Indeterminate, Moved)):
-                engine.host.courier.take(chore)
+                engine.dispatcher.take(item)
             else:
-                engine.host.courier.agenda.add(chore, engine.retry_time())
+                engine.dispatcher.scheduler.schedule(item, engine.retry_time())
 
     # Attempts
 

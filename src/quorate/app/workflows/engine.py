@@ -8,6 +8,8 @@ from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
+from quorate.app.delivery.dispatcher import Dispatcher
+from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
@@ -33,9 +35,16 @@ class Engine:
     """The parts of a worker that runs need. Raises ConfigError if a resource is missing."""
 
     def __init__(
-        self, host: Host, caller: Caller, table: Table, programs: Sequence[Program], resources: Resources
+        self,
+        host: Host,
+        dispatcher: Dispatcher,
+        caller: Caller,
+        table: Table,
+        programs: Sequence[Program],
+        resources: Resources,
     ) -> None:
-        self.host: Final = host
+        self.dispatcher: Final = dispatcher
+        self.poison: Final[PoisonDetector] = host.poison
         self.caller: Final = caller
         self.table: Final = table
         self.environment: Final = host.environment

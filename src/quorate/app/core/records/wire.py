@@ -22,6 +22,7 @@ from quorate.app.core.records.slots import Slot
 __all__ = [
     "ADMIN",
     "PING",
+    "STEP",
     "VERSION",
     "Call",
     "Cancel",
@@ -49,6 +50,8 @@ PING: Final = ""
 """The method of a call that only asks for a sign of life. Workers of every version refuse it at once."""
 ADMIN: Final = ".admin"
 """The method of a call whose argument is one of the requests in ``admin/requests.py``."""
+STEP: Final = b"step"
+"""The ``message`` of a call from a workflow's run. ``sender`` is the run, and ``after`` the epoch of its owner."""
 CREDITS: Final = 16
 """How many values of a stream are sent before its caller has requested more."""
 
