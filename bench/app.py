@@ -1,6 +1,8 @@
-"""Calls of components, and the pauses when slots move."""
+"""The same as `python -m bench app`."""
 
-from components.app import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("app", *sys.argv[1:])

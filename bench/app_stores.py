@@ -1,6 +1,8 @@
-"""Components with their state in PostgreSQL."""
+"""The same as `python -m bench app-stores`."""
 
-from components.app_stores import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("app-stores", *sys.argv[1:])

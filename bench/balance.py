@@ -1,6 +1,8 @@
-"""How even the placements are, and how many keys move."""
+"""The same as `python -m bench balance`."""
 
-from placement.balance import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("balance", *sys.argv[1:])

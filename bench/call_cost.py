@@ -1,6 +1,8 @@
-"""The processor time of calls, next to the least that plain Python needs, and next to another build."""
+"""The same as `python -m bench call-cost`."""
 
-from components.call_cost import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("call-cost", *sys.argv[1:])

@@ -1,6 +1,8 @@
-"""Regenerate all figures of the manual and the README."""
+"""The same as `python -m bench figures`."""
 
-from common.figures import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("figures", *sys.argv[1:])

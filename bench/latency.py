@@ -1,6 +1,8 @@
-"""Percentiles of calls that arrive at a fixed rate, with many active keys."""
+"""The same as `python -m bench latency`."""
 
-from components.latency import main
+import sys
+
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("latency", *sys.argv[1:])

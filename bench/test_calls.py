@@ -1,4 +1,4 @@
-"""The compiled path of a call under pytest-benchmark; `bench/call_cost.py` measures whole calls.
+"""The compiled path of a call under pytest-benchmark; `python -m bench call-cost` measures whole calls.
 
 pytest bench/test_calls.py --benchmark-only
 """

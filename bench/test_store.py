@@ -1,4 +1,4 @@
-"""The store's hot paths under pytest-benchmark; `bench/store.py` gives the figures of a million keys.
+"""The store's hot paths under pytest-benchmark; `python -m bench store` gives the figures of a million keys.
 
 pytest bench/test_store.py --benchmark-only
 """

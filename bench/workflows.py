@@ -1,4 +1,4 @@
-"""Workflows of trivial steps, next to Restate, DBOS and Temporal's development server: `python bench/workflows.py`.
+"""Workflows of trivial steps, next to Restate, DBOS and Temporal's development server: `python -m bench workflows`.
 
 Each system runs alone, in a private network (`unshare`, `ip`) and without telemetry, in the fastest of its styles.
 
@@ -18,7 +18,6 @@ import importlib
 import os
 import signal
 import statistics
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from peers.durable.common import Run, System, until
+from peers.private_network import isolate_network
 
 STEPS = (1, 3, 10)
 CALLERS = 64
@@ -110,15 +110,6 @@ def print_results(results: list[Result]) -> None:
     print(flush=True)
 
 
-def isolate_network() -> None:
-    """Start this program again with only a loopback device. PostgreSQL refuses a user who is mapped to root."""
-    if os.environ.get("BENCH_NETWORK") != "private":
-        os.environ["BENCH_NETWORK"] = "private"
-        user = ["--map-current-user", "--keep-caps"] if os.geteuid() else []
-        shell = ["sh", "-c", 'PATH=$PATH:/usr/sbin ip link set lo up && exec "$@"', "sh"]
-        os.execvp("unshare", ["unshare", *user, "--net", *shell, sys.executable, *sys.argv])
-
-
 def main() -> None:
     parts = ["peers", "waiting", "long"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -134,7 +125,7 @@ def main() -> None:
         parser.error(f"invalid --waiting {options.waiting}: expected more than the 10,000 that it is compared with")
     peers = {name: program for name in ("restate", "dbos", "temporal") if (program := getattr(options, name))}
     if peers:
-        isolate_network()
+        isolate_network(as_root=False)  # PostgreSQL refuses a user who is mapped to root
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", flush=True)
     run = asyncio.run
     with contextlib.suppress(ImportError):

@@ -1,4 +1,4 @@
-"""Measure all figures in one run, and copy the main ones into the manual and the README: `python bench/figures.py`.
+"""Measure all figures in one run, and copy the main ones into the manual and the README: `python -m bench figures`.
 
 Each result is a Markdown file in bench/results. The whole run takes about an hour and needs an idle machine.
 """
@@ -19,37 +19,37 @@ RESULTS = TREE / "bench/results"
 FIGURES = {
     "peers": ["bench/peers/run.py"],
     "peers-delayed": [
-        "bench/peers/run.py --round-trip 1 --peers quorate-embedded quorate etcd consul redis --out bench/results"
+        "-m bench peers --round-trip 1 --peers quorate-embedded quorate etcd consul redis --out bench/results"
     ],
     "peers-large": [
-        "bench/peers/run.py --peers quorate etcd zookeeper --rows put-10k put-100k put-1m contend-512 --no-floor"
+        "-m bench peers --peers quorate etcd zookeeper --rows put-10k put-100k put-1m contend-512 --no-floor"
     ],
-    "through": ["bench/peers/through.py --members 1 --rounds 100"],
-    "gil": ["bench/gil.py --out bench/results"],
-    "growth": ["bench/growth.py --out bench/results"],
-    "ring-peers": ["bench/peers/ring.py"],
+    "through": ["-m bench through --members 1 --rounds 100"],
+    "gil": ["-m bench gil --out bench/results"],
+    "growth": ["-m bench growth --out bench/results"],
+    "ring-peers": ["-m bench ring-peers"],
     "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
     "call-cost": ["bench/call_cost.py"],
     "latency": ["bench/latency.py", "bench/latency.py --freeze"],
     "stored-state": ["bench/peers/components.py --rounds 5"],
-    "indexes": ["bench/indexes.py cluster", "bench/indexes.py postgres"],
+    "indexes": ["-m bench indexes cluster", "-m bench indexes postgres"],
     "workflows": ["bench/workflows.py"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
-    "overload": ["bench/overload.py --plot bench/results/overload.svg"],
-    "delivery": ["bench/delivery.py"],
-    "extensions": ["bench/app_extensions.py", "bench/console.py"],
-    "balance": ["bench/balance.py"],
+    "overload": ["-m bench overload --plot bench/results/overload.svg"],
+    "delivery": ["-m bench delivery"],
+    "extensions": ["-m bench app-extensions", "-m bench console"],
+    "balance": ["-m bench balance"],
     "cluster": [
-        f"bench/{name}.py"
+        f"-m bench {name}"
         for name in ("cluster", "clients", "recipes", "services", "queues", "sessions", "tls", "greedy", "backup")
     ],
     "parts": [
         "-m pytest -q bench/test_raft.py --benchmark-only --benchmark-columns=median",
         "-m pytest -q bench/test_placement.py -k lookup --benchmark-only --benchmark-columns=median",
-        *(f"bench/{name}.py" for name in ("live_ring", "raft_invariants", "storage", "store", "put")),
+        *(f"-m bench {name}" for name in ("live-ring", "raft-invariants", "storage", "store", "put")),
     ],
 }
-"""The arguments of Python for each file in bench/results."""
+"""The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
 WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
 
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 BENCH = Path(__file__).resolve().parents[1]
-"""The folder of the commands. A child process that imports from `common` must start through one of them."""
+MAIN = BENCH / "__main__.py"
+"""Starts a benchmark by name, from any folder and in any Python. A child that imports from `common` needs this."""
 TIMEOUT = 60.0
 """Seconds after which a benchmark gives up waiting."""
 STOP_SECONDS = 20.0

@@ -1,4 +1,4 @@
-"""Calls of components between two processes, and the pauses when slots move: `python bench/app.py`.
+"""Calls of components between two processes, and the pauses when slots move: `python -m bench app`.
 
 These take turns with the calls: a bare asyncio echo that batches its writes as the framework does, plain durable puts,
 xoscar and grpc.aio if they are installed, and Ray with --ray. Three nodes on this machine store the state. The ratios
@@ -31,13 +31,13 @@ from typing import Any, Final
 
 import quorate.app as q
 from common.output import machine, table
-from common.processes import BENCH, child, processor_seconds, receive, resident_bytes, send
+from common.processes import MAIN, child, processor_seconds, receive, resident_bytes, send
 from common.pythons import comparable_python
 from peers.private_network import is_isolated, isolate_network
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 
-SCRIPT = BENCH / "app.py"
+COMMAND = (MAIN, "app")
 PAYLOAD = b"x" * 100
 OUTSTANDING = 256
 FRAME_MESSAGES_MAX = 64
@@ -251,7 +251,7 @@ def worker(
     url: str, name: str, slots: int, encrypt: bool = False
 ) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
     """Start the process of a worker."""
-    return child([SCRIPT, "--worker", url, name, slots, int(encrypt)])
+    return child([*COMMAND, "--worker", url, name, slots, int(encrypt)])
 
 
 def join(process: subprocess.Popen[str]) -> float:
@@ -312,7 +312,7 @@ async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
     results: dict[str, list[dict[str, float]]] = {}
     async with contextlib.AsyncExitStack() as stack:
         process = stack.enter_context(worker(url, "w1", SLOTS[0]))
-        echo = stack.enter_context(child([SCRIPT, "--echo"]))
+        echo = stack.enter_context(child([*COMMAND, "--echo"]))
         join(process)
         running = await stack.enter_async_context(app.connect(url))
         reference = Bench.at("key", timeout=60.0)
@@ -328,10 +328,10 @@ async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
             over_tls = EncryptedBench.at("key", timeout=60.0)
             kinds["encrypted"] = (lambda: over_tls.echo(PAYLOAD)), process.pid
         if importlib.util.find_spec("xoscar") is not None:
-            server = stack.enter_context(child([SCRIPT, "--xoscar"]))
+            server = stack.enter_context(child([*COMMAND, "--xoscar"]))
             kinds["xoscar"] = await xoscar_caller(receive(server)), server.pid
         if importlib.util.find_spec("grpc") is not None:
-            server = stack.enter_context(child([SCRIPT, "--grpc"]))
+            server = stack.enter_context(child([*COMMAND, "--grpc"]))
             kinds["grpc.aio"] = await stack.enter_async_context(grpc_caller(receive(server))), server.pid
         if is_isolated():
             kinds["Ray"] = stack.enter_context(ray_caller())
@@ -368,8 +368,8 @@ def compare(python: str, rounds: int) -> str:
     after: list[dict[str, float]] = []
     with (
         ProcessCluster(3) as cluster,
-        child([SCRIPT, "--turns", f"{cluster.url}/before"], python=python) as other,
-        child([SCRIPT, "--turns", f"{cluster.url}/after"]) as this,
+        child([*COMMAND, "--turns", f"{cluster.url}/before"], python=python) as other,
+        child([*COMMAND, "--turns", f"{cluster.url}/after"]) as this,
     ):
         for process, turns in [(other, before), (this, after)] * rounds:
             send(process, None)

@@ -1,4 +1,4 @@
-"""The cost that extensions add to the cheapest call of a component: `python bench/app_extensions.py`.
+"""The cost that extensions add to the cheapest call of a component: `python -m bench app-extensions`.
 
 Each variant is a process with a caller and a worker, which talk through a socket. The processes take short turns, and
 the result is the median ratio of their processor times, so the machine need not be quiet.
@@ -19,7 +19,7 @@ from typing import Any
 
 import quorate.aio
 import quorate.app as q
-from common.processes import BENCH, child, receive, send
+from common.processes import MAIN, child, receive, send
 from common.pythons import comparable_python
 
 VARIANTS = ("plain", "unused", "metrics", "middleware")
@@ -84,8 +84,10 @@ def main() -> None:
     runs = [(variant, sys.executable, variant) for variant in options.variants]
     runs += [("before", options.before, "plain")] if options.before else []
     with contextlib.ExitStack() as stack:
-        script = BENCH / "app_extensions.py"
-        processes = [stack.enter_context(child([script, "--child", variant], python)) for _, python, variant in runs]
+        processes = [
+            stack.enter_context(child([MAIN, "app-extensions", "--child", variant], python))
+            for _, python, variant in runs
+        ]
         rounds = [list(map(take_turn, processes)) for _ in range(options.rounds)]
     print("| variant | processor time of a call | ratio |\n|---|---:|---:|")
     for index, (name, _, _) in enumerate(runs):

@@ -1,4 +1,4 @@
-"""Components with their state in PostgreSQL: `python bench/app_stores.py [calls] [growth] [--keys 5000000]`.
+"""Components with their state in PostgreSQL: `python -m bench app-stores [calls] [growth] [--keys 5000000]`.
 
 calls   Idempotent increments of 256 keys, in turns with hand-written asyncpg: one prepared UPDATE for each call, on 16
         connections. The callers of asyncpg are in the process that writes; ours are there, or in another process.
@@ -29,7 +29,7 @@ import asyncpg
 
 import quorate.app as q
 from common.output import machine, table
-from common.processes import BENCH, child, processor_seconds, receive, resident_bytes
+from common.processes import MAIN, child, processor_seconds, receive, resident_bytes
 from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
@@ -38,7 +38,7 @@ from quorate.app.state.store import Row
 from quorate.app.stores.binding import open_catalog
 from quorate.testing import PostgresServer, ProcessCluster
 
-SCRIPT: Final = BENCH / "app_stores.py"
+COMMAND: Final = (MAIN, "app-stores")
 SLOTS: Final = 256
 CALLERS: Final = 256
 CONNECTIONS: Final = 16
@@ -124,7 +124,7 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
             stack.push_async_callback(connection.close)
             idle.append(await connection.prepare(UPDATE))
         url = stack.enter_context(ProcessCluster()).url
-        worker = stack.enter_context(child([SCRIPT, "--serve", url, postgres.store_url()]))
+        worker = stack.enter_context(child([*COMMAND, "--serve", url, postgres.store_url()]))
         receive(worker)
         (local, call_local), (remote, call_remote) = make_app("local"), make_app("remote")
         await stack.enter_async_context(local.run(url, store=postgres.store_url()))
@@ -196,7 +196,7 @@ def measure_growth(postgres: PostgresServer, rounds: int, keys: int) -> Figures:
         postgres.sql("VACUUM ANALYZE", "CHECKPOINT")  # or else they would run during some of the rounds
         for _ in range(rounds):
             for cluster, store, count in apps:
-                with child([SCRIPT, "--take-over", cluster.url, store, count]) as worker:
+                with child([*COMMAND, "--take-over", cluster.url, store, count]) as worker:
                     figures = receive(worker) | {"node MB": resident_bytes(cluster.pid(cluster.leader())) / 1e6}
                 samples.add(f"{count:,} keys, {count // 5:,} reminders", figures)
     return samples.medians()

@@ -1,4 +1,4 @@
-"""The processor time of calls, next to the least that plain Python needs: `python bench/call_cost.py`.
+"""The processor time of calls, next to the least that plain Python needs: `python -m bench call-cost`.
 
 One caller process with 64 tasks calls one worker, whose state is in three nodes. The time is that of the two event
 loops' threads, which limit them. `call_floor.py` is the floor. With --before PYTHON, the build in that Python takes
@@ -24,12 +24,12 @@ from typing import Final
 import quorate.aio
 import quorate.app as q
 from common.output import machine, table
-from common.processes import BENCH, child, receive, send
+from common.processes import MAIN, child, receive, send
 from common.pythons import comparable_python
 from components.call_floor import connect_to_floor, serve_floor
 from quorate.testing import ProcessCluster
 
-SCRIPT: Final = BENCH / "call_cost.py"
+COMMAND: Final = (MAIN, "call-cost")
 CALLERS: Final = 64
 HAS_PYDANTIC: Final = importlib.util.find_spec("pydantic") is not None
 CALLS: Final = {
@@ -93,7 +93,7 @@ async def work(url: str) -> None:
 
 async def call(url: str) -> None:
     """Measure each case that the standard input names: microseconds of the worker, the caller and the clock."""
-    with child([SCRIPT, "--worker", url]) as worker:
+    with child([*COMMAND, "--worker", url]) as worker:
         floor, new_keys = await connect_to_floor(receive(worker)), itertools.count()
         cases: dict[str, Callable[[str], Awaitable[int]]] = {
             "stored call": lambda key: Counter.at(key, timeout=30).add(1),
@@ -126,7 +126,9 @@ async def call(url: str) -> None:
 def measure(builds: dict[str, str], names: list[str], rounds: int) -> list[dict[str, dict[str, list[float]]]]:
     with contextlib.ExitStack() as stack:
         callers = {
-            build: stack.enter_context(child([SCRIPT, "--caller", stack.enter_context(ProcessCluster(3)).url], python))
+            build: stack.enter_context(
+                child([*COMMAND, "--caller", stack.enter_context(ProcessCluster(3)).url], python)
+            )
             for build, python in builds.items()
         }
         results = []

@@ -1,6 +1,6 @@
 """The cost of the console: its pages with a thousand keys and with a million, and its meter in a worker.
 
-    python bench/console.py [--keys N]
+    python -m bench console [--keys N]
 
 Two clusters run side by side, and their pages are fetched in turns. Every key has a value and a reminder.
 """

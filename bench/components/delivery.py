@@ -1,4 +1,4 @@
-"""Messages and reminders beside slow, absent and failing receivers: `python bench/delivery.py`.
+"""Messages and reminders beside slow, absent and failing receivers: `python -m bench delivery`.
 
 One worker first measures how long a message and a reminder of an idle component take. Then many keys create work that
 cannot move, and it measures again, with its own processor time and memory. It also shows whether a slow call makes the
@@ -24,12 +24,12 @@ from typing import Any, Final
 
 import quorate.app as q
 from common.output import machine, table
-from common.processes import BENCH, child, receive, resident_bytes
+from common.processes import MAIN, child, receive, resident_bytes
 from common.pythons import comparable_python
 from quorate.app.state.store import Address
 from quorate.testing import ProcessCluster
 
-SCRIPT: Final = BENCH / "delivery.py"
+COMMAND: Final = (MAIN, "delivery")
 TROUBLES: Final = {
     "slow": "messages to four keys that take 1 s",
     "absent": "messages to a component without a worker",
@@ -183,7 +183,7 @@ async def work(url: str, case: str, count: int) -> None:
 def run(python: str, case: str, count: int) -> Any:
     with (
         ProcessCluster() as cluster,
-        child([SCRIPT, "--worker", cluster.url, "--only", case, "--counts", count], python) as worker,
+        child([*COMMAND, "--worker", cluster.url, "--only", case, "--counts", count], python) as worker,
         contextlib.ExitStack() as stack,
     ):
         stack.callback(worker.kill)

@@ -1,4 +1,4 @@
-"""Indexes: `python bench/indexes.py [cluster] [postgres] [--keys 1000000]`.
+"""Indexes: `python -m bench indexes [cluster] [postgres] [--keys 1000000]`.
 
 calls   Idempotent calls of 64 keys that read and write a record, without an index and with two, in turns. The figures
         are the processor time of the worker, which has the callers too, and the time that passes for each call.

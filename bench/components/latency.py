@@ -1,4 +1,4 @@
-"""Percentiles of calls that arrive at a fixed rate, with many active keys: `python bench/latency.py`.
+"""Percentiles of calls that arrive at a fixed rate, with many active keys: `python -m bench latency`.
 
 A worker activates 100,000 keys. For each kind of call, 64 callers first find its capacity. Then calls of random keys
 arrive at half of that rate, whether or not earlier ones have ended, and each is timed from the moment at which it was
@@ -22,10 +22,10 @@ from typing import Any, Final
 
 import quorate.app as q
 from common.output import machine, table
-from common.processes import BENCH, child, receive, resident_bytes
+from common.processes import MAIN, child, receive, resident_bytes
 from quorate.testing import ProcessCluster
 
-SCRIPT: Final = BENCH / "latency.py"
+COMMAND: Final = (MAIN, "latency")
 CALLERS: Final = 64
 TICK_SECONDS: Final = 0.001
 """The calls that are due within this time start together, because the timers of an event loop are no finer."""
@@ -148,7 +148,7 @@ def main() -> None:
     if options.worker:
         run(work(options.worker, options.keys, options.freeze))
         return
-    with ProcessCluster(3) as cluster, child([SCRIPT, *sys.argv[1:], "--worker", cluster.url]) as worker:
+    with ProcessCluster(3) as cluster, child([*COMMAND, *sys.argv[1:], "--worker", cluster.url]) as worker:
         receive(worker)
         lines = run(measure(cluster.url, options.keys, options.seconds))
         memory = resident_bytes(worker.pid)

@@ -1,4 +1,4 @@
-"""Successful calls and their latency against the offered load: `python bench/overload.py`.
+"""Successful calls and their latency against the offered load: `python -m bench overload`.
 
 Each case first measures its capacity with callers that wait for their answers. Then one process offers multiples of it,
 evenly spaced and with the default timeout, to a fresh worker. The figures are those of the last 40 % of the flood.
@@ -25,13 +25,13 @@ import quorate
 import quorate.aio
 import quorate.app as q
 from common.output import machine, pyplot, save_plot, table
-from common.processes import BENCH, child, receive, send
+from common.processes import MAIN, child, receive, send
 from common.pythons import comparable_python
 from quorate.app.state.store import Commit
 from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import ProcessCluster
 
-SCRIPT: Final = BENCH / "overload.py"
+COMMAND: Final = (MAIN, "overload")
 LOADS: Final = (0.5, 0.75, 1.0, 2.0, 3.0, 10.0)
 RECOVERY_SECONDS_MAX: Final = 20.0
 COMMIT_SECONDS: Final = 0.005
@@ -180,9 +180,9 @@ async def call(url: str, name: str) -> None:
 
 
 def run(python: str, url: str, name: str, request: list[float]) -> Any:
-    with child([SCRIPT, "--worker", url, "--only", name], python) as worker:
+    with child([*COMMAND, "--worker", url, "--only", name], python) as worker:
         receive(worker)
-        with child([SCRIPT, "--caller", url, "--only", name], python) as caller:
+        with child([*COMMAND, "--caller", url, "--only", name], python) as caller:
             send(caller, request)
             result = receive(caller)
         worker.kill()  # an overloaded worker of an earlier build would first finish its queue

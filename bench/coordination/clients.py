@@ -1,4 +1,4 @@
-"""Durable puts and reads through the public client, with three nodes: `python bench/clients.py`.
+"""Durable puts and reads through the public client, with three nodes: `python -m bench clients`.
 
 Measures single puts, `await client.put(...)` in many asyncio tasks, `put_many` and `get`. By default, the client
 connects over sockets; with --embedded, this process runs the leader. The floor takes turns with the cluster and writes

@@ -1,4 +1,4 @@
-"""Durable puts and linearizable reads of three nodes, next to the floor: `python bench/cluster.py`.
+"""Durable puts and linearizable reads of three nodes, next to the floor: `python -m bench cluster`.
 
 By default, this process embeds the leader, and the followers are separate processes. With --remote, it is a client over
 sockets. The rows "without Python" come from a native load generator (client/load.pxi), outside of a session.

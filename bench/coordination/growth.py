@@ -1,4 +1,4 @@
-"""How costs grow with the size of a cluster and of its data: `python bench/growth.py`.
+"""How costs grow with the size of a cluster and of its data: `python -m bench growth`.
 
 Each measurement varies one size: clients, members, value size, keys, watches, waiters of a lock, items of a queue,
 members of a group, or the nodes and weights of a ring. All of them take about five minutes, and `--only NAME` runs one.
@@ -34,7 +34,7 @@ import quorate
 import quorate.aio
 from common.nodes import free_addresses, start_nodes, url_of
 from common.output import machine, pyplot, save_plot, table
-from common.processes import BENCH, TIMEOUT, child, processor_seconds, receive, resident_bytes, send
+from common.processes import MAIN, TIMEOUT, child, processor_seconds, receive, resident_bytes, send
 from quorate.client._client import NativeClient, load
 from quorate.config import RaftConfig
 from quorate.engine.messages import Kind, key_query, watch_request
@@ -147,7 +147,7 @@ def clients(folder: str, stack: ExitStack) -> Iterator[Figures]:
     for size in (1, 10, 100, 1000, 3000):
         while opened < size:
             if opened == CLIENTS_PER_PROCESS * len(processes):
-                processes.append(stack.enter_context(child([BENCH / "growth.py", "--clients", *cluster.addresses])))
+                processes.append(stack.enter_context(child([MAIN, "growth", "--clients", *cluster.addresses])))
             more = min(size, CLIENTS_PER_PROCESS * len(processes)) - opened
             send(processes[-1], ["open", more])
             receive(processes[-1])

@@ -1,4 +1,4 @@
-"""The node's cost per queue item while many consumers wait: `python bench/queues.py`.
+"""The node's cost per queue item while many consumers wait: `python -m bench queues`.
 
 The node is a process of its own, and the consumers are asyncio tasks on ten clients. Each consumer acknowledges its
 item and asks for the next one. There are three loads:

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from common.nodes import LedCluster
-from common.processes import BENCH
+from common.processes import MAIN
 
 LOCAL_CALLS = 100_000
 
@@ -27,7 +27,7 @@ def measure_rows(rows: str, description: str | None, more: Callable[[str], dict[
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir) as folder:
-        command = [sys.executable, str(BENCH / "compare.py"), "--peers", "quorate-embedded", "quorate"]
+        command = [sys.executable, str(MAIN), "peers", "--peers", "quorate-embedded", "quorate"]
         command += ["--rows", *rows.split(), f"--rounds={options.rounds}", f"--turn={options.seconds}"]
         page = subprocess.check_output([*command, f"--dir={folder}", f"--out={folder}"], text=True)
         times = more(folder) if more else {}

@@ -1,4 +1,4 @@
-"""The cost of reading a setting and of picking a service instance: `python bench/services.py`.
+"""The cost of reading a setting and of picking a service instance: `python -m bench services`.
 
 Also measures whether many registered services slow down a client that does not use them.
 """

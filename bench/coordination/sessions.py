@@ -1,4 +1,4 @@
-"""The cost of many idle sessions, and how punctually a session expires: `python bench/sessions.py`.
+"""The cost of many idle sessions, and how punctually a session expires: `python -m bench sessions`.
 
 The three nodes are separate processes, and this one plays all clients. Like the library, each client renews all of its
 sessions in one request, three times per time to live. Prints Markdown, or JSON with --json.

@@ -1,4 +1,4 @@
-"""Whether Python code in the leader's process delays commits: `python bench/gil.py`.
+"""Whether Python code in the leader's process delays commits: `python -m bench gil`.
 
 The three members and the client are separate processes. The client times single puts while 0, 1, 2 and 4 Python threads
 spin, once in the leader's process and once in an unrelated one. Both load the machine equally, so their ratio is the
@@ -30,7 +30,7 @@ from typing import Any
 from common.floor import Floor, describe_floor
 from common.nodes import LEADER, free_addresses, numbered
 from common.output import machine, pyplot, save_plot, table
-from common.processes import BENCH, TIMEOUT, child, receive, send
+from common.processes import MAIN, TIMEOUT, child, receive, send
 from common.workloads import p99
 from embedding import host_loop
 from quorate import RaftConfig
@@ -38,7 +38,7 @@ from quorate.client._client import NativeClient
 from quorate.node.node import NativeNode
 from quorate.store import commands
 
-SCRIPT = BENCH / "gil.py"
+COMMAND = (MAIN, "gil")
 SESSION_SECONDS = 3.0
 """Shorter than the longest time for which the GIL is held."""
 VALUE = bytes(90)
@@ -239,9 +239,9 @@ class Quorate(System):
         addresses = free_addresses()
         members = numbered(addresses)
         rows = json.dumps([[id, *members[id]] for id in members])
-        self.members = [stack.enter_context(child([SCRIPT, "--quorate", id, rows, folder])) for id in members]
+        self.members = [stack.enter_context(child([*COMMAND, "--quorate", id, rows, folder])) for id in members]
         self.figures()
-        self.client_process = stack.enter_context(child([SCRIPT, "--client", ",".join(addresses.values())]))
+        self.client_process = stack.enter_context(child([*COMMAND, "--client", ",".join(addresses.values())]))
 
     def client(self, leader: Process) -> Process:
         return self.client_process
@@ -258,7 +258,7 @@ class PySyncObj(System):
         addresses = list(free_addresses().values())
         for own_address in addresses:
             others = ",".join(address for address in addresses if address != own_address)
-            self.members.append(stack.enter_context(child([SCRIPT, "--pysyncobj", own_address, others])))
+            self.members.append(stack.enter_context(child([*COMMAND, "--pysyncobj", own_address, others])))
 
     def client(self, leader: Process) -> Process:
         """PySyncObj has no separate client. Use a follower, because Quorate's client is outside the leader too."""
@@ -269,7 +269,7 @@ class PySyncObj(System):
 def spinning(place: str, threads: int, leader: Process) -> Iterator[None]:
     """Spin Python threads in the leader's process or in an unrelated one."""
     with ExitStack() as stack:
-        where = leader if place == IN_LEADER else stack.enter_context(child([SCRIPT, "--spin"]))
+        where = leader if place == IN_LEADER else stack.enter_context(child([*COMMAND, "--spin"]))
         call(where, "spin", threads)
         try:
             yield

@@ -1,4 +1,4 @@
-"""The delay that an embedded node adds to the event loop of its process: `python bench/host_loop.py`.
+"""The delay that an embedded node adds to the event loop of its process: `python -m bench host-loop`.
 
 An event loop sleeps for a millisecond at a time and records how late it wakes. It does so in four setups: alone; while
 three nodes in other processes commit 10,000 puts a second; while it embeds their leader; and while it embeds the leader
@@ -22,12 +22,12 @@ from typing import Any
 import quorate
 from common.nodes import asyncio_client, free_addresses
 from common.output import machine, table
-from common.processes import BENCH, TIMEOUT, child, receive, send
+from common.processes import MAIN, TIMEOUT, child, receive, send
 from common.workloads import p99
 from quorate.client._client import NativeClient, load
 from quorate.store import commands
 
-SCRIPT = BENCH / "host_loop.py"
+COMMAND = (MAIN, "host-loop")
 PUTS_PER_SECOND = 10_000
 BURST = 20
 """Puts that are sent together, every two milliseconds."""
@@ -128,12 +128,12 @@ def turn(setup: str, seconds: float, directory: str | None) -> dict[str, float]:
         encoded = json.dumps(members)
         embedded = setup in (EMBEDDED, OWN)
         for name in () if setup == ALONE else "bc" if embedded else "abc":
-            stack.enter_context(child([SCRIPT, "--follow", encoded, name, folder]))
-        host_process = stack.enter_context(child([SCRIPT, "--host", encoded, "a" if embedded else "", folder]))
+            stack.enter_context(child([*COMMAND, "--follow", encoded, name, folder]))
+        host_process = stack.enter_context(child([*COMMAND, "--host", encoded, "a" if embedded else "", folder]))
         receive(host_process)
         generator = None
         if setup in (ELSEWHERE, EMBEDDED):
-            generator = stack.enter_context(child([SCRIPT, "--generate", ",".join(members.values())]))
+            generator = stack.enter_context(child([*COMMAND, "--generate", ",".join(members.values())]))
             receive(generator)
         send(host_process, {"seconds": seconds, "own": setup == OWN})
         results: dict[str, float] = receive(host_process)

@@ -1,4 +1,4 @@
-"""Where the time of one put goes, and what causes the slowest locks: `python bench/put.py`.
+"""Where the time of one put goes, and what causes the slowest locks: `python -m bench put`.
 
 A client sends one put at a time to three nodes. The kernel's accounting (/proc/PID/task/TID/schedstat) says how long
 each thread ran, how long it waited for a core, and how often it was scheduled.

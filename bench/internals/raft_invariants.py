@@ -1,4 +1,4 @@
-"""The cost of checking the invariants of the Raft core: `python bench/raft_invariants.py`.
+"""The cost of checking the invariants of the Raft core: `python -m bench raft-invariants`.
 
 The check cannot be switched off. So this script builds a copy of the tree without it, and runs the step benchmarks of
 both builds in turns.
@@ -6,6 +6,7 @@ both builds in turns.
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import shutil
@@ -48,6 +49,7 @@ def measure(tree: Path, folder: Path) -> dict[str, float]:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         bare = without_invariants(folder)

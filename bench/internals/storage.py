@@ -1,6 +1,6 @@
 """The log next to a plain loop of write and fdatasync on the same disk; replay; snapshots.
 
-    python bench/storage.py [--path DIR] [--rounds N]
+    python -m bench storage [--path DIR] [--rounds N]
 
 The plain loop writes the same payload to a zero-filled file from one thread, without headers, checksums or
 notifications, so it shows the limit of the disk. Native code drives the log without the GIL: once with one batch

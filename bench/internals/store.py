@@ -1,6 +1,6 @@
 """The speed and the memory of the store with a million keys.
 
-    python bench/store.py [--keys 1000000] [--json]
+    python -m bench store [--keys 1000000] [--json]
 
 Times are the processor time of the working thread, so other processes matter little. On a busy machine, shared caches
 can still double them. Keys have 16 bytes, values have 100, and the order is random. Memory is the resident set without

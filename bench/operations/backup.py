@@ -1,4 +1,4 @@
-"""Puts during backups of a running cluster: `python bench/backup.py`.
+"""Puts during backups of a running cluster: `python -m bench backup`.
 
 Runs three nodes with a secret and a million keys. One client puts one small value at a time: first alone, and then
 while `quorate snapshot save` transfers its file. Prints Markdown, or JSON with --json.

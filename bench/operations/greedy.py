@@ -1,4 +1,4 @@
-"""An honest client next to a greedy one: `python bench/greedy.py`.
+"""An honest client next to a greedy one: `python -m bench greedy`.
 
 Runs three nodes with a secret, and gives each client a grant. The honest client puts one small value at a time: first
 alone, and then while another process keeps as many requests outstanding as it can. Also times the most
@@ -24,7 +24,7 @@ from typing import Any
 import quorate
 from common.nodes import ServedCluster, run_quorate
 from common.output import machine, table
-from common.processes import BENCH, TIMEOUT, child, receive
+from common.processes import MAIN, TIMEOUT, child, receive
 from coordination.clients import single_puts
 from quorate.client.native import NativeBackend
 from quorate.limits import KEY_BYTES_MAX
@@ -111,7 +111,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         for _ in range(options.rounds):
             results[NO_LOAD].append(single_puts(honest, options.count))
             for load in loads:
-                with child([BENCH / "greedy.py", "--greedy", load, cluster.url, grants["greedy"]]) as greedy:
+                with child([MAIN, "greedy", "--greedy", load, cluster.url, grants["greedy"]]) as greedy:
                     receive(greedy)
                     results[load].append(single_puts(honest, options.count))
     return {

@@ -1,4 +1,4 @@
-"""The cost of an idle cluster: `python bench/rest.py`.
+"""The cost of an idle cluster: `python -m bench rest`.
 
 Runs three nodes with `quorate serve` and default settings, and reports the processor time and the resident memory of
 each. With --keys, it measures again with that many keys of 16 bytes and values of 100 bytes, and times the restart of a

@@ -1,4 +1,4 @@
-"""The cost of encryption: `python bench/tls.py`.
+"""The cost of encryption: `python -m bench tls`.
 
 Two clusters of three nodes, one with a secret and one without, take turns at the same work: single durable puts,
 put_many, accepting or refusing connections, and idling. Each ratio is the figure with the secret divided by the one

@@ -1,4 +1,4 @@
-"""The counter of components.py as a virtual object of Restate, and the servers that run it."""
+"""The counter of stored_state.py as a virtual object of Restate, and the servers that run it."""
 
 from __future__ import annotations
 

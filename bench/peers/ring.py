@@ -1,6 +1,6 @@
 """Quorate's ring next to other libraries, in one run on one machine.
 
-    pip install '.[bench]' && python bench/peers/ring.py
+    pip install '.[bench]' && python -m bench ring-peers
 
 Measures look-ups, preference lists, builds and changes, and writes Markdown, JSON and SVG to bench/results. Libraries
 that are not installed are skipped.
@@ -383,7 +383,7 @@ def main() -> None:
     libraries = list(contenders())
     measure(libraries, options.sizes, options.rounds)
     options.out.mkdir(parents=True, exist_ok=True)
-    command = "python bench/peers/ring.py"
+    command = "python -m bench ring-peers"
     table = markdown(libraries, options.sizes, about, command)
     (options.out / "ring-peers.md").write_text(table, encoding="utf-8")
     document = {

@@ -1,4 +1,4 @@
-"""Compare Quorate with etcd, ZooKeeper, Consul, Redis and PySyncObj. The same as `python bench/compare.py`."""
+"""The same as `python -m bench peers`."""
 
 import os
 import sys
@@ -6,5 +6,5 @@ from pathlib import Path
 
 if __name__ == "__main__":
     # Only a script in bench/ can import the packages there.
-    script = Path(__file__).resolve().parents[1] / "compare.py"
-    os.execv(sys.executable, [sys.executable, str(script), *sys.argv[1:]])
+    script = Path(__file__).resolve().parents[1] / "__main__.py"
+    os.execv(sys.executable, [sys.executable, str(script), "peers", *sys.argv[1:]])

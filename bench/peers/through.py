@@ -1,6 +1,6 @@
 """Other services through Quorate, next to the best Python client of each, on the same servers.
 
-    python bench/peers/through.py zookeeper-3.8 etcd-3.5 consul-1.8
+    python -m bench through zookeeper-3.8 etcd-3.5 consul-1.8
 
 Starts the servers with `tests/backends/servers.py run`, and needs kazoo, aetcd or py-consul. The clients take turns, so
 that other load affects all of them. Each client uses the lock of its library. aetcd takes a lease for each attempt, and

@@ -1,4 +1,4 @@
-"""How even the placements are, and how many keys move: `python bench/balance.py`.
+"""How even the placements are, and how many keys move: `python -m bench balance`.
 
 docs/reference/ring.md shows the first table. The figures are counts, so they are the same on every machine. Each ring
 or table has its own seed, and shares are exact arcs rather than samples of keys.
@@ -6,6 +6,7 @@ or table has its own seed, and shares are exact arcs rather than samples of keys
 
 from __future__ import annotations
 
+import argparse
 import random
 from collections.abc import Callable, Sequence
 from itertools import pairwise
@@ -109,6 +110,7 @@ def describe_growth(most: int) -> str:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print("The fullest node, as a multiple of the mean:\n")
     sizes = (10, 100, 1000)
     rows = [

@@ -1,7 +1,8 @@
-"""The cost that a live ring adds to a look-up in a plain ring: `python bench/live_ring.py`."""
+"""The cost that a live ring adds to a look-up in a plain ring: `python -m bench live-ring`."""
 
 from __future__ import annotations
 
+import argparse
 import time
 import timeit
 
@@ -19,6 +20,7 @@ def nanoseconds(ring: object) -> float:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     with quorate.local() as client:
         group = client.group("cache")
         members = [group.join(f"cache-{number}") for number in range(MEMBERS)]

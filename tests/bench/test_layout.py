@@ -1,10 +1,8 @@
-"""The benchmarks import without tricks, and each documented command exists."""
+"""The benchmarks import without tricks."""
 
 import ast
 import graphlib
-import os
-import re
-import subprocess
+import importlib.metadata
 import sys
 from pathlib import Path
 
@@ -42,25 +40,15 @@ def test_no_benchmark_changes_the_path_or_imports_tests():
     assert [name for file in MODULES.values() for name in imports(file) if name.partition(".")[0] in tests] == []
 
 
-def test_documented_scripts_exist():
-    pages = [TREE / "README.md", BENCH / "README.md", *(TREE / "docs").rglob("*.md")]
-    scripts = {
-        name for page in pages for name in re.findall(r"(?:python|pytest) (bench/\S+\.py)", page.read_text("utf-8"))
+def test_no_benchmark_shadows_a_library():
+    libraries = sys.stdlib_module_names | importlib.metadata.packages_distributions().keys()
+    # Python looks for imports in the folder of a script first.
+    folders = {file.parent for file in MODULES.values() if '"__main__"' in file.read_text(encoding="utf-8")}
+    folders -= {BENCH / "peers/durable", BENCH / "peers/harness"}  # their workers start with -m
+    names = {
+        file.relative_to(folder).parts[0].removesuffix(".py") for folder in folders for file in folder.rglob("*.py")
     }
-    assert "bench/peers/run.py" in scripts
-    assert [script for script in scripts if not (TREE / script).exists()] == []
-
-
-@pytest.mark.slow
-def test_every_command_finds_its_main_function():
-    for package in ("asyncpg", "httpx"):
-        pytest.importorskip(package)
-    commands = [file.stem for file in BENCH.glob("*.py") if not file.name.startswith("test_")]
-    code = "; ".join(f"from {command} import main" for command in commands)
-    paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-    result = subprocess.run([sys.executable, "-c", code], cwd=BENCH, env=environment, capture_output=True, text=True)
-    assert result.returncode == 0, result.stderr
+    assert {name for name in names & libraries if not name.startswith("__")} == set()
 
 
 def test_invariant_benchmark_finds_the_check_that_it_removes():

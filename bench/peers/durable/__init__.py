@@ -1,1 +1,1 @@
-"""The systems of bench/workflows.py. Each module has `serve`, which starts its servers and yields a System."""
+"""The systems of workflows.py. Each module has `serve`, which starts its servers and yields a System."""

@@ -1,1 +1,1 @@
-"""The harness of `bench/peers/run.py`: it starts each system, measures it and reports the results."""
+"""The harness of `python -m bench peers`: it starts each system, measures it and reports the results."""

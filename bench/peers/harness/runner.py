@@ -1,6 +1,6 @@
 """Compare Quorate with etcd, ZooKeeper, Consul, Redis and PySyncObj in one run on one machine.
 
-    pip install '.[bench,peers]' && python bench/peers/run.py
+    pip install '.[bench,peers]' && python -m bench peers
 
 Measures the systems that are installed and says how to get the others. In each round, every system has a turn: its
 three members (Redis: one) start in a new folder, one Python client measures all rows, and the members are killed.

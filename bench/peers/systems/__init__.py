@@ -1,4 +1,4 @@
-"""The systems that `bench/peers/run.py` measures. A module imports its client library only when it is used."""
+"""The systems that `python -m bench peers` measures. A module imports its client library only when it is used."""
 
 from peers.harness.contract import Peer
 from peers.systems import consul, etcd, pysyncobj, quorate, redis, zookeeper

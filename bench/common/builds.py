@@ -3,7 +3,7 @@
 Each build is a folder that was filled by ``pip install --no-deps --target FOLDER``. The table shows the best time of
 each benchmark, and its ratio to the first build.
 
-    python bench/builds.py /tmp/before /tmp/after -k "raft or store"
+    python -m bench builds /tmp/before /tmp/after -k "raft or store"
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from common.processes import BENCH
+
 
 def measure(build: Path, selection: str) -> dict[str, float]:
     """Run the selected benchmarks once, and return the best time of each in seconds."""
@@ -24,7 +26,7 @@ def measure(build: Path, selection: str) -> dict[str, float]:
         options = ["-q", "-k", selection, "--benchmark-only", f"--benchmark-json={report}"]
         options += ["--benchmark-max-time=0.1", "--benchmark-min-time=0.0002"]  # the clock is too slow for single calls
         result = subprocess.run(
-            [sys.executable, "-m", "pytest", Path(__file__).parent, *options],
+            [sys.executable, "-m", "pytest", BENCH, *options],
             env={**os.environ, "PYTHONPATH": str(build.resolve())},
             capture_output=True,
             text=True,
@@ -53,7 +55,3 @@ def main() -> None:
     for name in rounds[0][0]:
         best = [min(times[name] for times in turns) for turns in zip(*rounds, strict=True)]
         print(f"| {name} |", *(f"{seconds * 1e6:,.3f} µs ({seconds / best[0]:.2f}) |" for seconds in best))
-
-
-if __name__ == "__main__":
-    main()

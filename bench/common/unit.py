@@ -3,8 +3,8 @@
 One unit is the CPU time of a fixed loop in the Python that runs this file. It is measured before and after the command,
 because the speed of a shared machine changes. Without a command, this prints the unit alone.
 
-    python bench/unit.py
-    python bench/unit.py pip wheel --no-deps --no-build-isolation -w /tmp/wheel .
+    python -m bench unit
+    python -m bench unit pip wheel --no-deps --no-build-isolation -w /tmp/wheel .
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def unit_seconds() -> float:
 
 def main() -> int:
     if sys.argv[1:] in (["-h"], ["--help"]):
-        print(__doc__)
+        print(f"usage: python -m bench unit [COMMAND ...]\n\n{__doc__}")
         return 0
     if len(sys.argv) > 1 and not shutil.which(sys.argv[1]):
         raise SystemExit(f"cannot run {sys.argv[1]!r}: expected a command on PATH, followed by its arguments")
@@ -44,7 +44,3 @@ def main() -> int:
     print(f"one unit: {before:.2f} s before, {after:.2f} s after")
     print(f"CPU time: {seconds:.1f} s, {seconds / unit:.1f} units; elapsed: {wall:.1f} s, {wall / unit:.1f} units")
     return status
-
-
-if __name__ == "__main__":
-    sys.exit(main())

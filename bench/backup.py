@@ -1,6 +1,0 @@
-"""Puts during a backup."""
-
-from operations.backup import main
-
-if __name__ == "__main__":
-    main()

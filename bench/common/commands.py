@@ -1,0 +1,86 @@
+"""The names of the benchmarks. Only the one that runs is imported, because many need optional libraries."""
+
+from __future__ import annotations
+
+import difflib
+import pkgutil
+import sys
+
+SUBJECTS = {
+    "Coordination": {
+        "cluster": ("coordination.cluster:main", "durable puts and linearizable reads, next to the floor"),
+        "clients": ("coordination.clients:main", "1,024 asyncio tasks, put_many and reads through the public client"),
+        "recipes": ("coordination.selections:locks", "locks, uncontended and with up to 64 contenders; sticky locks"),
+        "failover": ("coordination.selections:failover", "time until the next write or lock holder after a failure"),
+        "queues": ("coordination.queues:main", "the cost of a queue item while hundreds of consumers wait"),
+        "sessions": ("coordination.sessions:main", "the cost of 10,000 idle sessions, and how punctually one expires"),
+        "services": ("coordination.services:main", "reading settings, and picking among up to 10,000 instances"),
+        "growth": ("coordination.growth:main", "how costs grow with the size of a cluster and of its data"),
+    },
+    "Components": {
+        "app": ("components.app:main", "calls next to asyncio, xoscar, gRPC and Ray; moving slots; memory"),
+        "call-cost": ("components.call_cost:main", "processor time of calls, new keys and messages over plain Python"),
+        "latency": ("components.latency:main", "p50 to p99.9 at a fixed arrival rate with 100,000 keys"),
+        "app-stores": ("components.app_stores:main", "state in PostgreSQL, next to plain asyncpg, and as it grows"),
+        "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
+        "overload": ("components.overload:main", "successful calls and p99 at up to ten times the capacity"),
+        "delivery": ("components.delivery:main", "messages and reminders beside slow, absent and failing receivers"),
+        "app-extensions": ("components.app_extensions:main", "the cost of metrics and middleware"),
+        "console": ("components.console:main", "pages of the console with a million keys"),
+    },
+    "Embedding": {
+        "gil": ("embedding.gil:main", "puts while Python code runs in the leader's process or holds the GIL"),
+        "host-loop": ("embedding.host_loop:main", "the delay that a node adds to its process's event loop"),
+    },
+    "Operations": {
+        "rest": ("operations.rest:main", "the cost of an idle cluster, and of a restart"),
+        "tls": ("operations.tls:main", "a cluster with a secret next to one without"),
+        "greedy": ("operations.greedy:main", "an honest client next to a greedy one"),
+        "backup": ("operations.backup:main", "puts during a backup of a million keys"),
+    },
+    "Placement": {
+        "balance": ("placement.balance:main", "how even the placements are, and how many keys move"),
+        "live-ring": ("placement.live_ring:main", "a look-up in the ring of a group"),
+    },
+    "Internals": {
+        "put": ("internals.put:main", "where the time of one put goes; pauses of the machine"),
+        "storage": ("internals.storage:main", "the log next to a loop of write and fdatasync; replay; snapshots"),
+        "store": ("internals.store:main", "the store with a million keys"),
+        "raft-invariants": ("internals.raft_invariants:main", "the cost of checking Raft's invariants"),
+    },
+    "Other systems": {
+        "peers": ("peers.harness.runner:main", "a cluster next to etcd, ZooKeeper, Consul, Redis and PySyncObj"),
+        "through": ("peers.through:main", "Quorate over ZooKeeper, etcd or Consul, next to their own clients"),
+        "stored-state": ("peers.stored_state:main", "stored increments, hot keys, messages and maps, next to Restate"),
+        "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
+        "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
+    },
+    "Tools": {
+        "figures": ("common.figures:main", "all figures of the manual and the README, in about an hour"),
+        "builds": ("common.builds:main", "the micro-benchmarks with several builds in turns"),
+        "unit": ("common.unit:main", "processor time of a command, as a multiple of a fixed Python loop"),
+    },
+}
+"""For each name, the function that starts the benchmark and what it measures."""
+FUNCTIONS = {name: function for commands in SUBJECTS.values() for name, (function, _) in commands.items()}
+
+
+def print_help() -> None:
+    print("usage: python -m bench NAME [OPTIONS]\n\n`python -m bench NAME --help` lists the options of a benchmark.")
+    for subject, commands in SUBJECTS.items():
+        print(f"\n{subject}:", *(f"  {name:17}{summary}" for name, (_, summary) in commands.items()), sep="\n")
+
+
+def main(given_name: str = "--help", *arguments: str) -> None:
+    """Run a benchmark. Its name may be spelled like a file: `call_cost.py` for `call-cost`."""
+    if given_name in ("-h", "--help"):
+        print_help()
+        return
+    name = given_name.removesuffix(".py").replace("_", "-")
+    if name not in FUNCTIONS:
+        matches = difflib.get_close_matches(name, FUNCTIONS)
+        advice = f"did you mean {' or '.join(matches)}? " if matches else ""
+        print(f"unknown benchmark {given_name!r}: {advice}`python -m bench` lists all names", file=sys.stderr)
+        raise SystemExit(2)
+    sys.argv = [f"python -m bench {name}", *arguments]  # argparse shows the first item in the usage line
+    sys.exit(pkgutil.resolve_name(FUNCTIONS[name])())

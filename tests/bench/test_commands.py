@@ -1,0 +1,86 @@
+"""`python -m bench` starts every benchmark, and the documented commands exist."""
+
+import re
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TREE = Path(__file__).parents[2]
+BENCH = TREE / "bench"
+if not BENCH.exists():
+    pytest.skip("bench/ is not here", allow_module_level=True)
+FUNCTIONS = runpy.run_path(str(BENCH / "common/commands.py"))["FUNCTIONS"]
+SOURCES = {file.relative_to(BENCH).as_posix(): file.read_text("utf-8") for file in BENCH.rglob("*.py")}
+LAUNCHERS = {
+    f"bench/{file}": match[1]
+    for file, text in SOURCES.items()
+    if (match := re.match(r'"""The same as `python -m bench (\S+)`', text))
+}
+MANUAL = "".join(page.read_text("utf-8") for page in [TREE / "README.md", *(TREE / "docs").rglob("*.md")])
+
+
+def python(*arguments, cwd=TREE):
+    return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("arguments", [[], ["--help"]])
+def test_list_has_every_name_and_needs_no_library(arguments):
+    result = python("-E", "-S", "-m", "bench", *arguments)  # without site-packages
+    assert (result.returncode, re.findall(r"^  (\S+)  +\S", result.stdout, re.M)) == (0, list(FUNCTIONS))
+
+
+def test_options_of_python_reach_the_benchmark():
+    assert "No module named 'quorate'" in python("-E", "-S", "-m", "bench", "live-ring", "--help").stderr
+
+
+def test_unknown_name_is_refused_with_close_matches():
+    result = python("-m", "bench", "cal-cost")
+    assert result.returncode == 2
+    assert "unknown benchmark 'cal-cost': did you mean call-cost?" in result.stderr
+
+
+def test_exit_code_is_that_of_the_benchmark():
+    assert python("-m", "bench", "live-ring", "--nonsense").returncode == 2
+    assert python("-m", "bench", "unit", "no-such-program").returncode == 1
+
+
+def test_every_main_function_has_a_name():
+    modules = {file[:-3].replace("/", ".") for file, text in SOURCES.items() if "\ndef main(" in text}
+    modules -= {"common.commands", "common.native_node", "peers.harness.worker"}  # not benchmarks
+    assert {f"{module}:main" for module in modules} <= set(FUNCTIONS.values())
+
+
+@pytest.mark.parametrize("name", [*FUNCTIONS, "call_cost", "call_cost.py"])
+def test_help_shows_the_command(name):
+    if library := {"app-stores": "asyncpg", "console": "httpx"}.get(name):
+        pytest.importorskip(library)
+    result = python("-m", "bench", name, "--help")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith(f"usage: python -m bench {name if name in FUNCTIONS else 'call-cost'} ")
+
+
+@pytest.mark.parametrize(("script", "name"), LAUNCHERS.items())
+def test_launcher_starts_its_benchmark_from_any_folder(script, name, tmp_path):
+    if name == "app-stores":
+        pytest.importorskip("asyncpg")
+    result = python(TREE / script, "--help", cwd=tmp_path)
+    assert result.stdout.startswith(f"usage: python -m bench {name} "), result.stderr
+
+
+def test_manual_names_every_script():
+    quoted = set(re.findall(r"<!-- table \d+ of (\S+) -->", MANUAL))
+    manual = MANUAL + "".join((TREE / file).read_text("utf-8") for file in quoted)
+    scripts = {f"bench/{file.name}" for file in BENCH.glob("*.py") if not file.name.startswith(("test_", "__"))}
+    assert "bench/call_cost.py" in LAUNCHERS
+    assert [script for script in scripts | LAUNCHERS.keys() if f"python {script}" not in manual] == []
+
+
+def test_documented_commands_exist():
+    text = "\n".join([MANUAL, *SOURCES.values(), *(page.read_text("utf-8") for page in BENCH.rglob("*.md"))])
+    scripts = set(re.findall(r'(?:python |pytest |")(bench/\S+\.py)', text))
+    assert "bench/peers/run.py" in scripts
+    assert [script for script in scripts if not (TREE / script).exists()] == []
+    assert set(re.findall(r'(?:-m bench |MAIN\)?, ")([a-z][\w-]*)', text)) <= FUNCTIONS.keys()
