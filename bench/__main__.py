@@ -10,4 +10,4 @@ if __name__ == "__main__":
         os.execv(sys.executable, [sys.executable, *(flags[1:] if last == "-m" else []), __file__, *sys.argv[1:]])
     from common.commands import main
 
-    main(*sys.argv[1:])
+    main(sys.argv.pop(1) if sys.argv[1:] else "--help")

@@ -1,8 +1,6 @@
 """The same as `python -m bench app-stores`."""
 
-import sys
-
 from common.commands import main
 
 if __name__ == "__main__":
-    main("app-stores", *sys.argv[1:])
+    main("app-stores")

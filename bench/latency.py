@@ -1,8 +1,6 @@
 """The same as `python -m bench latency`."""
 
-import sys
-
 from common.commands import main
 
 if __name__ == "__main__":
-    main("latency", *sys.argv[1:])
+    main("latency")

@@ -24,6 +24,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
+from common.commands import main as start
 from peers.durable.common import Run, System, until
 from peers.private_network import isolate_network
 
@@ -139,4 +140,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    start("workflows")

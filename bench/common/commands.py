@@ -71,8 +71,8 @@ def print_help() -> None:
         print(f"\n{subject}:", *(f"  {name:17}{summary}" for name, (_, summary) in commands.items()), sep="\n")
 
 
-def main(given_name: str = "--help", *arguments: str) -> None:
-    """Run a benchmark. Its name may be spelled like a file: `call_cost.py` for `call-cost`."""
+def main(given_name: str) -> None:
+    """Run a benchmark with the options in sys.argv. Accept `call_cost` and `call_cost.py` for `call-cost`."""
     if given_name in ("-h", "--help"):
         print_help()
         return
@@ -82,5 +82,5 @@ def main(given_name: str = "--help", *arguments: str) -> None:
         advice = f"did you mean {' or '.join(matches)}? " if matches else ""
         print(f"unknown benchmark {given_name!r}: {advice}`python -m bench` lists all names", file=sys.stderr)
         raise SystemExit(2)
-    sys.argv = [f"python -m bench {name}", *arguments]  # argparse shows the first item in the usage line
+    sys.argv[0] = f"python -m bench {name}"  # argparse shows this in the usage line
     sys.exit(pkgutil.resolve_name(FUNCTIONS[name])())

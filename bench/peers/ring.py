@@ -372,7 +372,7 @@ def version(package: str) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser("python -m bench ring-peers", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--sizes", type=int, nargs="+", default=[10, 100, 1000], help="numbers of nodes")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each contender")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder for the results")

@@ -316,7 +316,7 @@ def compare(name: str, rounds: int, members: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser("python -m bench through", description=__doc__.splitlines()[0])
     parser.add_argument("names", nargs="*", default=["zookeeper-3.8", "etcd-3.5", "consul-1.8"])
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--members", type=int, default=3)
