@@ -33,7 +33,8 @@ RELEASES = {
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 SANITIZED = {
     "": "fuzz store storage",
-    "app": "test_wire.py test_components.py test_call_life.py test_core.py test_pipelined_calls.py",
+    "app": "core/test_wire.py core/test_compiled_calls.py model/test_components.py runtime/test_call_life.py "
+    "state/test_pipelined_calls.py",
     "client": "test_hostile_nodes.py test_remote.py test_dropped_clients.py test_background.py",
     "node": "test_unknown_peers.py test_clients_wire.py test_completions.py test_local_requests.py "
     "test_client_sessions.py test_client_session_rules.py test_snapshots.py test_secret.py",

@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from api.faces import shared_node, url_of
+from app.support.paths import APPS
 from quorate.testing import ProcessCluster
 
 _numbers = itertools.count(time.time_ns() // 1_000_000)  # an external server may still have the keys of earlier runs
 
-SHOP = Path(__file__).with_name("shop.py")
+CART_WORKER = APPS / "cart_worker.py"
 
 
 class WorkerProcess:
@@ -84,7 +85,7 @@ def start_workers(url: str) -> Iterator[Callable[..., list[WorkerProcess]]]:
     """``start_workers("w1", "w2")``: processes that are ready; they are killed at the end of the test."""
     started: list[WorkerProcess] = []
 
-    def start(*names: str, program: Path = SHOP, ttl: float = 2.0) -> list[WorkerProcess]:
+    def start(*names: str, program: Path = CART_WORKER, ttl: float = 2.0) -> list[WorkerProcess]:
         new = [WorkerProcess(url, name, program, ttl) for name in names]
         started.extend(new)
         for worker in new:

@@ -15,7 +15,7 @@ import pytest
 
 import quorate.aio
 import quorate.app as q
-from app.playing import play
+from app.support.scenario import play
 from quorate import (
     CallFailed,
     ConfigError,

@@ -9,9 +9,9 @@ import subprocess
 
 import pytest
 
-from app import teller
-from app.rig import PATIENCE, Link, until
-from app.teller import Account, app
+from app.support.apps import account_worker
+from app.support.apps.account_worker import Account, app
+from app.support.fault_rig import PATIENCE, Link, until
 from quorate import CallFailed, Unsupported
 
 OLD_PYTHON = os.environ.get("QUORATE_0F045D3_PYTHON")
@@ -27,7 +27,7 @@ FEATURES = {
 @contextlib.contextmanager
 def old_worker(url, name="old"):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    with subprocess.Popen([OLD_PYTHON, "-I", teller.__file__, url, name, "40"], text=True, **pipes) as process:
+    with subprocess.Popen([OLD_PYTHON, "-I", account_worker.__file__, url, name, "40"], text=True, **pipes) as process:
         try:
             yield process
         finally:

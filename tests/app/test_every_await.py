@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from app.rig import ignore_unaccepted_sockets, rigged
-from app.stories.plot import Plot
-from app.stories.story import Story, mixed_faults, single_faults
+from app.support.call_faults.runner import Story, mixed_faults, single_faults
+from app.support.call_faults.workload import Plot
+from app.support.fault_rig import ignore_unaccepted_sockets, rigged
 from quorate.app.calling import caller
 from quorate.app.delivery.inbox import IncomingMessage
 from quorate.app.model import functions

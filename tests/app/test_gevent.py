@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from app.test_web_servers import HERE, serve
+from app.support.paths import APPS
+from app.test_web_servers import serve
 from cli.running import Command
 
 pytest.importorskip("gevent")
@@ -19,7 +20,7 @@ from gevent import monkey; monkey.patch_all()
 PROGRAM = """
 import asyncio, json, os, time
 import gevent, greenlet
-from service import Counter, app
+from counter_app import Counter, app
 
 switches, seen = [], set()
 tracer = lambda event, greenlets: switches.append(event)
@@ -69,7 +70,7 @@ print(json.dumps(report))
 DJANGO = """
 from django import conf, db, http, urls
 from django.core.wsgi import get_wsgi_application
-from service import Counter, app
+from counter_app import Counter, app
 
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 conf.settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DATABASES={"default": database})
@@ -89,8 +90,8 @@ site = get_wsgi_application()
 
 def test_each_greenlet_sees_only_its_own_loop(url, monkeypatch):
     monkeypatch.setenv("QUORATE_URL", url)
-    with Command("app", "run", "service:app", f"--url={url}", cwd=HERE):
-        done = subprocess.run([sys.executable, "-c", PATCH + PROGRAM], cwd=HERE, capture_output=True, timeout=100)
+    with Command("app", "run", "counter_app:app", f"--url={url}", cwd=APPS):
+        done = subprocess.run([sys.executable, "-c", PATCH + PROGRAM], cwd=APPS, capture_output=True, timeout=100)
     assert (done.returncode, done.stderr.decode()) == (0, "")
     assert json.loads(done.stdout) == {
         "counts": list(range(1, 11)), "keeps its loop": True, "asyncio.run": True, "child": 11, "loops seen": ["None"],
@@ -103,8 +104,8 @@ def test_each_greenlet_sees_only_its_own_loop(url, monkeypatch):
 def test_django_queries_work_under_gunicorn(patch, option, url, tmp_path, capfd):
     (tmp_path / "web.py").write_text(patch + DJANGO, encoding="utf-8")
     with (
-        Command("app", "run", "service:app", f"--url={url}", cwd=HERE),
-        serve(f"gunicorn web:site -k gevent {option} --workers=2 --bind=fd://{{}}", tmp_path, url, HERE) as web,
+        Command("app", "run", "counter_app:app", f"--url={url}", cwd=APPS),
+        serve(f"gunicorn web:site -k gevent {option} --workers=2 --bind=fd://{{}}", tmp_path, url, APPS) as web,
         ThreadPoolExecutor(8) as threads,
     ):
         answers = [response.text for response in threads.map(web.get, 20 * ["/query", "/count"])]

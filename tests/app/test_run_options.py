@@ -12,7 +12,8 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from app.service import Counter, app
+from app.support.apps.counter_app import Counter, app
+from app.support.paths import APPS
 from cli.running import PATIENCE, Command, until
 from quorate import CallFailed
 from quorate.cli.commands.app.reload import watch_files
@@ -20,9 +21,9 @@ from quorate.cli.commands.app.reload import watch_files
 
 @pytest.fixture
 def run(url, tmp_path):
-    shutil.copy(Path(__file__).with_name("service.py"), tmp_path)
+    shutil.copy(APPS / "counter_app.py", tmp_path)
     return lambda *options, **environment: Command(
-        "app", "run", "service:app", f"--url={url}", *options, cwd=tmp_path, **environment
+        "app", "run", "counter_app:app", f"--url={url}", *options, cwd=tmp_path, **environment
     )
 
 
@@ -72,7 +73,7 @@ def test_failing_lifespan_is_logged_with_its_traceback(run):
     with run("--log-level=error", "--http=127.0.0.1:0", NO_DATABASE="1") as command:
         [line] = command.lines()
         assert "the lifespan resources() failed, so the worker did not start: OSError: no database" in line
-        assert "service.py" in line
+        assert "counter_app.py" in line
         assert command.process.wait(PATIENCE) == 1
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from app.simulation import Process, Simulation, run
+from app.support.simulation import Process, Simulation, run
 from quorate.api import op
 from quorate.app.stores import cluster
 
@@ -148,7 +148,7 @@ def test_500_workers_share_the_slots_and_replace_those_that_die() -> None:
 
 def is_shared(simulation: Simulation) -> bool:
     """Whether the plan counts on exactly the workers that run, and each slot is where it wants it."""
-    referee, names = simulation.referee, {process.name for process in simulation.running()}
-    if referee.free_since or not referee.plans or {member.name for member in referee.plans[-1].members} != names:
+    checker, names = simulation.checker, {process.name for process in simulation.running()}
+    if checker.free_since or not checker.plans or {member.name for member in checker.plans[-1].members} != names:
         return False
-    return all(referee.plans[-1].owner(slot) == worker for slot, (worker, _) in referee.owners.items())
+    return all(checker.plans[-1].owner(slot) == worker for slot, (worker, _) in checker.owners.items())

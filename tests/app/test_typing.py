@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-TYPED = Path(__file__).with_name("typed")
+from app.support.paths import TYPED
+
 SOURCES = Path(__file__).parents[2] / "src"
 PYRIGHT = shutil.which("pyright") or shutil.which("basedpyright")
 WRONG = {

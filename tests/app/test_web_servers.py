@@ -12,15 +12,15 @@ from pathlib import Path
 import httpx
 import pytest
 
+from app.support.paths import APPS
 from cli.running import PATIENCE, Command
 
 pytestmark = pytest.mark.slow
 
-HERE = Path(__file__).parent
-AUCTION = HERE.parents[1] / "examples" / "auction"
+AUCTION = Path(__file__).parents[2] / "examples" / "auction"
 PRELOADED = """
 import os
-from service import Counter, app
+from counter_app import Counter, app
 
 running = app.connect_sync().open()
 early = Counter.at("a", timeout=60)
@@ -65,8 +65,8 @@ def serve(command, folder, url, modules):
 def test_connection_from_before_the_fork_works_in_the_children(site, url, tmp_path, capfd):
     (tmp_path / "web.py").write_text(PRELOADED + site, encoding="utf-8")
     with (
-        Command("app", "run", "service:app", f"--url={url}", cwd=HERE),
-        serve("gunicorn web:site --preload --workers=2 --threads=4 --bind=fd://{}", tmp_path, url, HERE) as web,
+        Command("app", "run", "counter_app:app", f"--url={url}", cwd=APPS),
+        serve("gunicorn web:site --preload --workers=2 --threads=4 --bind=fd://{}", tmp_path, url, APPS) as web,
         ThreadPoolExecutor(8) as threads,
     ):
         assert sorted(response.json() for response in threads.map(web.get, 40 * ["/"])) == list(range(2, 42))

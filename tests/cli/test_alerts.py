@@ -13,9 +13,9 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from app.admin.conftest import impatient
-from app.clinic import Refusal, clinic, eventually, healthy, hurry, worker
 from app.conftest import address, url
-from app.event_loop import in_event_loop
+from app.support.apps.health_app import Refusal, breakable_app, eventually, healthy, speed_up_monitor, worker
+from app.support.event_loop import in_event_loop
 from cli.alerts import RULES, check_alerts, needs_promtool, value
 from cli.running import Command, fetch, is_listening, until
 from node.clusters import Cluster
@@ -104,8 +104,8 @@ def test_slow_and_full_disks_raise_alerts(tmp_path):
 
 @pytest.fixture
 def patient(monkeypatch):
-    hurry(monkeypatch)
-    return clinic()
+    speed_up_monitor(monkeypatch)
+    return breakable_app()
 
 
 async def scrape_with(patient, name, **labels):
@@ -173,7 +173,7 @@ async def test_overdue_reminder_raises_alerts(patient):
 @in_event_loop
 async def test_messages_for_a_component_without_a_worker_raise_alerts(patient, monkeypatch):
     async with quorate.aio.local() as client, worker(patient, client, labels=[]):
-        async with worker(clinic(), client, "w2"):
+        async with worker(breakable_app(), client, "w2"):
             before = await scrape_with(patient, "health", status="healthy")
         monkeypatch.setattr(health_status, "LATE_SECONDS", 0.0)
         await patient.ward("a").refer("lab")
@@ -190,7 +190,7 @@ async def test_set_aside_message_raises_an_alert_also_after_a_restart(patient, i
             patient.broken.add("doctor")
             await patient.ward("a").refer("b")
             await scrape_with(patient, "backlog", kind="set_aside")
-        async with worker(successor := clinic(), client):
+        async with worker(successor := breakable_app(), client):
             after = await scrape_with(successor, "backlog", kind="set_aside")
     check_alerts(WORKERS, before, after, "QuorateMessageSetAside")
 
@@ -198,7 +198,7 @@ async def test_set_aside_message_raises_an_alert_also_after_a_restart(patient, i
 @needs_promtool
 @in_event_loop
 async def test_stuck_run_raises_an_alert_also_in_a_worker_without_the_workflow(patient):
-    other = clinic()
+    other = breakable_app()
 
     @other.app.workflow(slots=1)
     class Referral(q.Workflow[int, float]):

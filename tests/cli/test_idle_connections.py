@@ -5,16 +5,15 @@ import http.client
 import re
 import resource
 import socket
-from pathlib import Path
 
 import pytest
 
+from app.support.paths import APPS
 from cli.running import PATIENCE, Command
 from quorate.testing import ProcessCluster
 
 CROWD = 1500
 DESCRIPTORS = 1024
-BANK = Path(__file__).parents[1] / "app" / "admin"
 
 
 @pytest.fixture(scope="module")
@@ -37,15 +36,15 @@ def descriptors():
 @pytest.mark.parametrize(
     ("arguments", "status"),
     [
-        ("app run bank:app --http=127.0.0.1:0", 200),
-        ("app run bank:app --http=127.0.0.1:0 --reload", 200),
+        ("app run admin_app:app --http=127.0.0.1:0", 200),
+        ("app run admin_app:app --http=127.0.0.1:0 --reload", 200),
         ("console --listen=0", 401),
     ],
     ids=["worker", "supervisor", "console"],
 )
 def test_request_is_answered_beside_idle_connections(arguments, status, url, descriptors):
     pytest.importorskip("uvicorn")
-    with Command(*arguments.split(), cwd=BANK, QUORATE_URL=url) as command, contextlib.ExitStack() as stack:
+    with Command(*arguments.split(), cwd=APPS, QUORATE_URL=url) as command, contextlib.ExitStack() as stack:
         resource.prlimit(command.process.pid, resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
         address = "127.0.0.1", int(re.search(r"127\.0\.0\.1:(\d+)", command.line("127.0.0.1:"))[1])
         for number in range(CROWD):

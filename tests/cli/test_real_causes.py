@@ -6,8 +6,8 @@ import json
 import pytest
 
 import quorate
-from app.clinic import clinic, eventually, worker
-from app.event_loop import in_event_loop
+from app.support.apps.health_app import breakable_app, eventually, worker
+from app.support.event_loop import in_event_loop
 from cli.running import Command, invoke
 from quorate.testing import ProcessCluster
 from quorate.testing.processes import reserve_port
@@ -30,7 +30,7 @@ def test_member_that_is_down_has_its_name_and_its_own_advice(tmp_path):
 @pytest.mark.slow
 @in_event_loop
 async def test_caller_from_before_a_restore_is_told_to_restart(tmp_path):
-    caller, patient = clinic(), clinic()
+    caller, patient = breakable_app(), breakable_app()
     with reserve_port() as port:
         address = f"127.0.0.1:{port.getsockname()[1]}"
         url = f"quorate://{address}"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from app.admin import bank
 from app.admin.conftest import Shell
+from app.support.apps import admin_app
 from cli.running import PATIENCE, Command, invoke, until
 from quorate.testing import ProcessCluster
 
@@ -31,7 +31,7 @@ def page():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_pages_follow_kills_and_agree_with_the_commands(page):
-    problems, requests, here = [], [], Path(bank.__file__).parent
+    problems, requests, here = [], [], Path(admin_app.__file__).parent
     page.on("pageerror", lambda error: problems.append(error))
     page.on("console", lambda message: "Content Security" in message.text and problems.append(message.text))
     page.on("request", lambda request: requests.append(request.url))
@@ -59,7 +59,8 @@ def test_pages_follow_kills_and_agree_with_the_commands(page):
         console, *workers = (
             stack.enter_context(Command(*command.split(), cwd=here, QUORATE_URL=cluster.url))
             for command in (
-                "console --listen=0 --allow-actions", "app run bank:app --name=w1", "app run bank:app --name=w2",
+                "console --listen=0 --allow-actions",
+                "app run admin_app:app --name=w1", "app run admin_app:app --name=w2",
             )
         )  # fmt: skip
         for worker in workers:

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from app.clinic import clinic, hurry, worker
+from app.support.apps.health_app import breakable_app, speed_up_monitor, worker
 from cli.running import until
 from console.test_pages import visit, words
 from quorate.app.sync import SyncRunning
@@ -16,8 +16,8 @@ def test_app_page_shows_backlog_versions_running_calls_and_events(url, monkeypat
     def shows(pattern):
         return until(lambda: re.search(pattern, words(http.get("/app"))))
 
-    hurry(monkeypatch)
-    patient = clinic("build-7")
+    speed_up_monitor(monkeypatch)
+    patient = breakable_app("build-7")
     with visit(url) as http:
         with SyncRunning(lambda: worker(patient, url)) as running, ThreadPoolExecutor() as pool:
             shows(r"clinic healthy .* Store up the cluster Backlog No message waits.* w1 \S+ build-7 active")

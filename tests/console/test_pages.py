@@ -11,9 +11,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 import quorate
-from app.admin import bank
-from app.admin.bank import Account
 from app.admin.conftest import Shell, on_every_store
+from app.support.apps import admin_app
+from app.support.apps.admin_app import Account
 from cli.running import PATIENCE, Command, invoke, until
 from quorate import aio
 from quorate.app.stats import traffic
@@ -120,7 +120,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
 
         act(http, "/jobs", "Run now")
         until(lambda: "interest done" in words(http.get("/jobs")))
-        [job] = shell.json("jobs app.admin.bank:app")["jobs"]
+        [job] = shell.json("jobs app.support.apps.admin_app:app")["jobs"]
         for expected in (job["description"], job["next"], job["runs"][0]["id"]):
             assert expected in words(http.get("/jobs"))
 
@@ -134,7 +134,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
 @pytest.mark.slow
 def test_workers_measure_only_while_somebody_looks(worker, url, monkeypatch):
     def is_measuring():
-        return any(isinstance(observer, traffic.Meter) for observer in bank.app.extensions.observers)
+        return any(isinstance(observer, traffic.Meter) for observer in admin_app.app.extensions.observers)
 
     assert not is_measuring()
     with visit(url) as http:
@@ -146,7 +146,7 @@ def test_workers_measure_only_while_somebody_looks(worker, url, monkeypatch):
 
 def test_declared_error_is_not_counted_as_an_error(worker, url, shell):
     def refusal_is_measured():
-        with pytest.raises(bank.Frozen):
+        with pytest.raises(admin_app.Frozen):
             worker.call(Account.at("ben").credit(1))
         return re.search(r"Account\.credit \S+ (\S+)", words(http.get("/app")))
 
@@ -185,10 +185,10 @@ def test_coordination_page_shows_holders_and_releases_them(url):
 @pytest.mark.slow
 def test_secret_and_private_key_are_hidden(url, shell, monkeypatch):
     pytest.importorskip("cryptography")
-    monkeypatch.setattr(bank.app, "encrypt", True)
+    monkeypatch.setattr(admin_app.app, "encrypt", True)
     with quorate.connect(url) as client:
         client.put(".quorate/app/bank/secret", b"open sesame")
-    with SyncRunning(lambda: bank.app.run(url)), visit(url) as http:
+    with SyncRunning(lambda: admin_app.app.run(url)), visit(url) as http:
         shell.run("state set bank Rate 1")
         for key in (".quorate/app/bank/secret", ".quorate/app/bank/live/certificates/1"):
             for split in (0, 9, 20):
@@ -198,9 +198,9 @@ def test_secret_and_private_key_are_hidden(url, shell, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["up --nodes=1 --port=0", "app run bank:app"])
+@pytest.mark.parametrize("command", ["up --nodes=1 --port=0", "app run admin_app:app"])
 def test_console_option_serves_until_its_command_ends(command, url, tmp_path):
-    shutil.copy(bank.__file__, tmp_path)
+    shutil.copy(admin_app.__file__, tmp_path)
     with Command(*command.split(), "--console", cwd=tmp_path, QUORATE_URL=url) as running, browser() as http:
         link = running.line("console: ").partition("console: ")[2]
         until(lambda: re.search("Read-only .* healthy", words(http.get(link))))
@@ -226,7 +226,7 @@ def test_console_has_only_the_rights_of_its_grant(tmp_path):
     with Command("serve", *settings.split(), cwd=tmp_path) as node:
         address = re.search(r"127\.0\.0\.1:\d+", node.line("started"))[0]
         full, narrow = (f"quorate://{address}?secret={tmp_path / name}" for name in ("cluster.key", "viewer.key"))
-        with SyncRunning(lambda: bank.app.run(full)), visit(narrow) as http:
+        with SyncRunning(lambda: admin_app.app.run(full)), visit(narrow) as http:
             assert "enter its name" in words(http.get("/app"))
             assert "grant" in words(http.get("/coordination"))
             assert act(http, "/app?app=bank", "Drain").status_code == 403

@@ -4,8 +4,8 @@ from datetime import datetime, timezone
 
 import pytest
 
-from app.admin import trips
 from app.admin.test_run_commands import ends_as, start
+from app.support.apps import admin_workflow_app
 from cli.running import until
 from console.test_browser import page
 from console.test_pages import MARKUP, act, target, visit, words
@@ -65,20 +65,20 @@ def test_pages_list_runs_and_show_their_values_as_text(url, start, monkeypatch):
 
 
 def test_actions_steer_runs(url, shell, start):
-    trips.broken.add("bug")
+    admin_workflow_app.broken.add("bug")
     for id, word in ("a", "bug"), ("b", "wait"), ("c", "wait"), ("d", "wait"):
         start(id, word)
     with visit(url) as http:
         until(lambda: "Trip has 1 stuck run" in words(http.get("/app")))
         assert "ValueError" in words(http.get(target(http.get("/app"), "Trip")))
-        trips.broken.clear()
+        admin_workflow_app.broken.clear()
         for id, label in ("a", "Resume run"), ("b", "Cancel run"), ("c", "End without compensation"):
             assert "Done:" in words(act(http, f"/runs?id={id}", label))
         signal = "/action?action=signal&app=trips&workflow=Trip&id=d&signal=confirmed&value="
         assert [http.post(signal + value).status_code for value in ("{", "1", "{}")] == [400, 400, 200]
     for id, status in zip("abcd", ["completed", "canceled", "canceled", "completed"], strict=True):
         ends_as(shell, id, status)
-    assert trips.undone == ["b"]
+    assert admin_workflow_app.undone == ["b"]
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from app.rig import Gate, end_session, until
+from app.support.fault_rig import Gate, end_session, until
 from cli.running import invoke
 from postgres.ledger import PATIENCE, deposit, make_app
 from postgres.test_upgrade import create_old_tables

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from app.admin.conftest import Shell
-from app.clinic import clinic, hurry, worker
+from app.support.apps.health_app import breakable_app, speed_up_monitor, worker
 from cli.alerts import check_alerts, needs_promtool, value
 from cli.running import until
 from console.test_pages import visit, words
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def patient(url, postgres, monkeypatch):
-    hurry(monkeypatch)
-    patient = clinic()
+    speed_up_monitor(monkeypatch)
+    patient = breakable_app()
     with SyncRunning(lambda: worker(patient, url, store=postgres.store_url())) as patient.running:
         until(lambda: Shell(url).run("status --strict", code=None).exit_code == 0)
         try:

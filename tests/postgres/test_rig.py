@@ -3,7 +3,7 @@
 import pytest
 
 import quorate.app as q
-from app.event_loop import in_event_loop
+from app.support.event_loop import in_event_loop
 from quorate import QuorateError
 from quorate.testing import run_app
 

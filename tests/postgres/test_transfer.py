@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from app import test_transfer as shared
-from app.test_transfer import check, failing_after, fill, rows_of, run
+from app.admin import test_transfer as shared
+from app.admin.test_transfer import check, failing_after, fill, rows_of, run
 from postgres.ledger import deposit
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.stores.cluster import ClusterRows

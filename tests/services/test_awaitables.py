@@ -7,7 +7,7 @@ import pytest
 
 import quorate
 import quorate.aio
-from app.event_loop import in_event_loop
+from app.support.event_loop import in_event_loop
 from node.clusters import until
 from quorate.compat.uhashring import HashRing
 from quorate.services import CallCheck

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 import quorate.app as q
-from app.event_loop import in_event_loop
+from app.support.event_loop import in_event_loop
 from quorate import ConfigError, InvalidArgument, QuorateError, RequestTimeout
 from quorate.testing import run_app
 

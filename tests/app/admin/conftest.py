@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from click.testing import CliRunner
 
-from app.admin import bank
 from app.conftest import address, url
+from app.support.apps import admin_app
 from postgres.conftest import cluster, installed
 from quorate.app import Retry
 from quorate.app.delivery import outbox, scheduler
@@ -65,7 +65,7 @@ def store(request):
 
 @pytest.fixture
 def worker(url, store):
-    with SyncRunning(lambda: bank.app.run(url, name="w1", store=store)) as running:
+    with SyncRunning(lambda: admin_app.app.run(url, name="w1", store=store)) as running:
         yield running
 
 

@@ -4,10 +4,10 @@ import asyncio
 import time
 import uuid
 
-from app.admin.bank import Account, Card, app
 from app.admin.conftest import on_every_store
-from app.rig import until
-from app.stored_rows import mentions, rows
+from app.support.apps.admin_app import Account, Card, app
+from app.support.fault_rig import until
+from app.support.stored_rows import mentions, rows
 from quorate.app.delivery import receipts
 from quorate.app.placement.table import RECEIPTS
 from quorate.app.sync import SyncRunning

@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 import quorate
-from app import orders
 from app.admin.conftest import on_every_store
-from app.orders import Record, by_customer, eventually, keys_of, program, refusal
-from app.rig import new_node
-from app.test_transfer import rows_of
+from app.admin.test_transfer import rows_of
+from app.support.apps import index_app
+from app.support.apps.index_app import Record, by_customer, eventually, keys_of, program, refusal
+from app.support.fault_rig import new_node
 from cli.running import PATIENCE, until
 from quorate.app.admin.archive import Checksum
 from quorate.app.indexes import client as index_client
@@ -123,7 +123,7 @@ def test_import_and_migrate_never_leave_an_index_incomplete(url, store, shell, t
     shell.run("migrate orders --slots Order=7 --to-store cluster", "--store", store)
     check("cluster", 7, ["k1", "k3"])
     shell.run("remove orders Order --yes")
-    with SyncRunning(lambda: orders.q.App("orders").run(url)):
+    with SyncRunning(lambda: index_app.q.App("orders").run(url)):
         assert [key for key in map(str, rows_of(url)) if "Order" in key] == []
 
 

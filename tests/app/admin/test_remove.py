@@ -4,9 +4,9 @@ import pytest
 
 import quorate
 import quorate.app as q
-from app.admin import bank
-from app.admin.bank import Account
 from app.admin.conftest import on_every_store
+from app.support.apps import admin_app
+from app.support.apps.admin_app import Account
 from cli.running import until
 from quorate.app.admin.removal import Removal
 from quorate.app.sync import SyncRunning
@@ -14,10 +14,10 @@ from quorate.app.sync import SyncRunning
 
 @pytest.fixture
 def stopped(url, store, shell):
-    with SyncRunning(lambda: bank.app.run(url, store=store)) as worker:
+    with SyncRunning(lambda: admin_app.app.run(url, store=store)) as worker:
         worker.call(Account.at("anna").credit(5, "rent"))
         worker.call(Account.at("ben").credit(6))
-        worker.call(bank.app.trigger("interest"))
+        worker.call(admin_app.app.trigger("interest"))
         shell.run("state set bank Rate 7")
 
 
@@ -30,7 +30,7 @@ def test_what_a_worker_declares_stays(worker, shell):
 @pytest.mark.slow
 def test_component_and_job_are_removed_while_the_next_version_runs(stopped, url, store, shell):
     app = q.App("bank")
-    app.singleton(type("Rate", (bank.Setting,), {}))
+    app.singleton(type("Rate", (admin_app.Setting,), {}))
 
     @app.every(3600)
     async def fees(): ...
@@ -45,7 +45,7 @@ def test_component_and_job_are_removed_while_the_next_version_runs(stopped, url,
         until(lambda: shell.run("status bank", code=None).exit_code == 0)
         shell.run("state get bank jobs interest", code=1)
         assert "no record" in shell.run("remove bank --job interest -y", "--store", store, code=2).stderr
-    with SyncRunning(lambda: bank.app.run(url, store=store)):
+    with SyncRunning(lambda: admin_app.app.run(url, store=store)):
         assert shell.json("state get bank Account anna", code=1)["maps"] == []
         assert shell.json("reminders bank")["reminders"] == []
         assert shell.json("state get bank Rate")["value"] == 7
@@ -64,7 +64,7 @@ def test_removed_app_leaves_nothing_and_can_start_anew(stopped, url, store, shel
             assert "--store" in shell.run("remove bank --yes", code=2).stderr
         assert shell.json("remove bank --yes", "--store", store)["keys"] == 4
         assert [row.key for row in client.range(prefix=".quorate/app/")] == [b".quorate/app/bank2/secret"]
-    with SyncRunning(lambda: bank.app.run(url, store=store)) as worker:
+    with SyncRunning(lambda: admin_app.app.run(url, store=store)) as worker:
         assert worker.call(Account.at("anna").credit(1)) == 1
 
 
@@ -75,6 +75,9 @@ def test_interrupted_removal_keeps_workers_out_until_it_is_repeated(stopped, url
     with monkeypatch.context() as patch:
         patch.setattr(Removal, "_delete_rows", fail)
         shell.run("remove bank Account --yes", code=1)
-    with pytest.raises(quorate.ConfigError, match="remove` has not finished"), SyncRunning(lambda: bank.app.run(url)):
+    with (
+        pytest.raises(quorate.ConfigError, match="remove` has not finished"),
+        SyncRunning(lambda: admin_app.app.run(url)),
+    ):
         pass
     assert shell.json("remove bank Account --yes")["keys"] == 2

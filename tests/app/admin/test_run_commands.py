@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from app.admin import trips
 from app.admin.conftest import on_every_store
-from app.admin.trips import Trip
+from app.support.apps import admin_workflow_app
+from app.support.apps.admin_workflow_app import Trip
 from polling import until
 from quorate.app.sync import SyncRunning
 from quorate.testing import replay
@@ -23,17 +23,17 @@ def start(url, store):
         running.call(run.start(list(plan)))
         until(lambda: (status := running.call(run.status())).status != "running" or status.waits or "down" in plan)
 
-    trips.broken.clear()
-    trips.undone.clear()
-    with SyncRunning(lambda: trips.app.run(url, name="w1", store=store)) as running:
+    admin_workflow_app.broken.clear()
+    admin_workflow_app.undone.clear()
+    with SyncRunning(lambda: admin_workflow_app.app.run(url, name="w1", store=store)) as running:
         until(lambda: running.call(is_indexed()))
         yield start
 
 
 async def is_indexed():
     try:
-        return [run async for run in trips.app.runs(Trip)] == []
-    except trips.q.IndexNotReady:
+        return [run async for run in admin_workflow_app.app.runs(Trip)] == []
+    except admin_workflow_app.q.IndexNotReady:
         return False
 
 
@@ -81,18 +81,18 @@ def test_cancel_compensates_and_end_does_not(shell, start):
     shell.run("runs cancel trips Trip a")
     ends_as(shell, "a", "canceled")
     ends_as(shell, "b", "canceled")
-    assert trips.undone == ["a"]
+    assert admin_workflow_app.undone == ["a"]
     assert "has ended as canceled" in shell.run("runs cancel trips Trip b").stdout
 
 
 @on_every_store
 def test_stuck_run_needs_attention_until_it_is_resumed(shell, start):
-    trips.broken.add("bug")
+    admin_workflow_app.broken.add("bug")
     start("a", "hotel", "bug")
     until(lambda: "Trip has 1 stuck run" in shell.run("status trips").stdout)
     assert "stuck runs" in shell.run("status trips --strict", code=1).stdout
-    assert "trips.py:" in shell.run("runs list trips Trip --status=stuck").stdout
-    trips.broken.clear()
+    assert "admin_workflow_app.py:" in shell.run("runs list trips Trip --status=stuck").stdout
+    admin_workflow_app.broken.clear()
     shell.run("runs resume trips Trip a")
     ends_as(shell, "a", "completed")
     until(lambda: shell.run("status trips --strict", code=None).exit_code == 0)

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 import quorate
-from app.admin import bank
-from app.admin.bank import Account, Card
 from app.admin.conftest import on_every_store
+from app.support.apps import admin_app
+from app.support.apps.admin_app import Account, Card
 from cli.running import PATIENCE, until
 from quorate.app import Retry, running
 from quorate.app.admin import handler, requests
@@ -22,7 +22,7 @@ from quorate.app.sync import SyncRunning
 from quorate.app.transport import connection
 from quorate.app.values.json import from_json, to_json
 
-CALL = "call app.admin.bank:app"
+CALL = "call app.support.apps.admin_app:app"
 
 
 @pytest.mark.parametrize(
@@ -141,14 +141,14 @@ def test_conditional_change_needs_the_value_that_was_read(worker, shell, tmp_pat
 
 def test_conditional_change_keeps_the_write_of_a_running_call(worker, shell):
     worker.call(Account.at("anna").credit(5))
-    bank.entered.clear()
-    bank.proceed.clear()
+    admin_app.entered.clear()
+    admin_app.proceed.clear()
     with ThreadPoolExecutor() as pool:
         pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
-        assert bank.entered.wait(PATIENCE)
+        assert admin_app.entered.wait(PATIENCE)
         change = pool.submit(shell.run, "state set bank Account anna 50 --if-value 5", code=1)
-        until(lambda: not bank.app.running.host.active["Account"])
-        bank.proceed.set()
+        until(lambda: not admin_app.app.running.host.active["Account"])
+        admin_app.proceed.set()
         assert "has just changed" in change.result().stderr
     assert worker.call(Account.at("anna").balance()) == 6
 
@@ -161,28 +161,28 @@ def test_owner_that_knows_no_conditions_writes_nothing(worker, shell, monkeypatc
 
 
 def test_change_waits_for_the_running_call(worker, shell):
-    bank.entered.clear()
-    bank.proceed.clear()
+    admin_app.entered.clear()
+    admin_app.proceed.clear()
     with ThreadPoolExecutor() as pool:
         call = pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
-        assert bank.entered.wait(PATIENCE)
+        assert admin_app.entered.wait(PATIENCE)
         read = pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).balance())
         change = pool.submit(shell.run, "state set bank Account anna 50")
-        until(lambda: not bank.app.running.host.active["Account"])
-        bank.proceed.set()
+        until(lambda: not admin_app.app.running.host.active["Account"])
+        admin_app.proceed.set()
         call.result(), change.result()
         assert read.result() == 50
 
 
 @pytest.mark.slow
 def test_change_that_gets_no_turn_never_happens(worker, shell):
-    bank.entered.clear()
-    bank.proceed.clear()
+    admin_app.entered.clear()
+    admin_app.proceed.clear()
     with ThreadPoolExecutor() as pool:
         pool.submit(worker.call, Account.at("anna", timeout=PATIENCE).linger())
-        assert bank.entered.wait(PATIENCE)
+        assert admin_app.entered.wait(PATIENCE)
         shell.run("state set bank Account anna 50 --timeout 1", code=1)
-        bank.proceed.set()
+        admin_app.proceed.set()
     assert worker.call(Account.at("anna").balance()) == 1
 
 
@@ -202,7 +202,7 @@ def test_changes_fail_no_concurrent_call(worker, shell):
 
 @on_every_store
 def test_state_is_read_without_a_worker(url, store, shell):
-    with SyncRunning(lambda: bank.app.run(url, store=store)) as worker:
+    with SyncRunning(lambda: admin_app.app.run(url, store=store)) as worker:
         worker.call(Account.at("anna").credit(5))
     assert shell.json("state get bank Account anna", "--store", store)["value"] == 5
     if store != "cluster":
@@ -212,7 +212,7 @@ def test_state_is_read_without_a_worker(url, store, shell):
 
 def test_older_owner_is_named(url, shell, monkeypatch):
     monkeypatch.setattr(running, "NEWEST_FORMAT", 1)
-    with SyncRunning(lambda: bank.app.run(url, name="old")):
+    with SyncRunning(lambda: admin_app.app.run(url, name="old")):
         assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
 
 

@@ -5,16 +5,16 @@ import contextlib
 import dataclasses
 import time
 import uuid
-from pathlib import Path
 
 import pytest
 
 import quorate.aio
 import quorate.app as q
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE, until
-from app.workflows import fragile
-from app.workflows.scripted import DAY, Payment, World, in_world
+from app.support.apps import poison_step_app
+from app.support.apps.scripted_workflow_app import DAY, Payment, World, in_world
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from app.support.paths import APPS
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
 from quorate.app.health import checks
@@ -337,17 +337,17 @@ async def test_step_that_was_running_at_three_deaths_fails_and_others_do_not(wor
 @pytest.mark.parametrize("effect", ["exit", "block", "exit in a call"])
 def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
     async def main():
-        async with quorate.aio.connect(url) as client, fragile.app.connect(client):
-            others = [fragile.Risky.at(f"other {number}", timeout=PATIENCE) for number in range(4)]
+        async with quorate.aio.connect(url) as client, poison_step_app.app.connect(client):
+            others = [poison_step_app.Risky.at(f"other {number}", timeout=PATIENCE) for number in range(4)]
             for other in others:
                 await other.start(("wait", url))
-            await fragile.Risky.at("poison", timeout=PATIENCE).start((effect, url))
+            await poison_step_app.Risky.at("poison", timeout=PATIENCE).start((effect, url))
             with pytest.raises(q.StepFailed, match="its worker died or lost its slots"):
-                await fragile.Risky.at("poison").result(timeout=200)
+                await poison_step_app.Risky.at("poison").result(timeout=200)
             await client.put("done", b"")
             await asyncio.gather(*(other.result(timeout=PATIENCE) for other in others))
 
-    with Command("app", "run", "fragile:app", f"--url={url}", "--workers=2", cwd=Path(__file__).parent) as workers:
+    with Command("app", "run", "poison_step_app:app", f"--url={url}", "--workers=2", cwd=APPS) as workers:
         workers.line("worker started")
         asyncio.run(main())
 

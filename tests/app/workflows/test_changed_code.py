@@ -7,9 +7,9 @@ import pytest
 
 import quorate.aio
 import quorate.app as q
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE
-from app.workflows.scripted import World, in_world, running
+from app.support.apps.scripted_workflow_app import World, in_world, running
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE
 from quorate import InvalidArgument
 from quorate.testing import replay
 

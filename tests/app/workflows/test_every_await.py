@@ -5,10 +5,10 @@ import random
 
 import pytest
 
-from app.event_loop import in_event_loop
-from app.rig import ignore_unaccepted_sockets
-from app.workflows.plot import Plot
-from app.workflows.story import Story, mixed_faults, single_faults
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import ignore_unaccepted_sockets
+from app.support.workflow_faults.runner import Story, mixed_faults, single_faults
+from app.support.workflow_faults.workload import Plot
 from quorate.app.cleanup import sweeps
 from quorate.app.placement import plan
 from quorate.app.workflows.attempts import Attempt

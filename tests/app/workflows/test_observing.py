@@ -6,9 +6,9 @@ from opentelemetry.sdk.trace import TracerProvider, export
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import quorate.app as q
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE
-from app.workflows.scripted import DAY, World, in_world, running
+from app.support.apps.scripted_workflow_app import DAY, World, in_world, running
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE
 from quorate import InvalidArgument
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.runs import control_runs, count_runs, list_runs

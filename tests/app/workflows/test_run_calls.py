@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import quorate.app as q
-from app.rig import PATIENCE, until
-from app.workflows.scripted import DAY, Declined, count_rows, in_world
+from app.support.apps.scripted_workflow_app import DAY, Declined, count_rows, in_world
+from app.support.fault_rig import PATIENCE, until
 from quorate.app.state.runs import HOLD_SECONDS
 
 

@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 import quorate.app as q
-from app.rig import PATIENCE, until
-from app.workflows.scripted import DAY, Declined, Payment, in_world, wait_for_payment
+from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world, wait_for_payment
+from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, RequestTimeout
 from quorate.app.workflows import driver
 

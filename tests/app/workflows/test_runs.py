@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 import quorate.app as q
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE, Gate, TappedStore, until
-from app.workflows.scripted import DAY, Declined, World, count_rows, in_world, running, wait_for_payment
+from app.support.apps.scripted_workflow_app import DAY, Declined, World, count_rows, in_world, running, wait_for_payment
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, Gate, TappedStore, until
 from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
 from quorate.app.workflows import engine
 
@@ -300,6 +300,7 @@ async def test_runs_are_listed_by_status_and_start_time(world):
 @in_event_loop
 async def test_app_without_workflows_has_no_engine():
     from app.shop import app
+
     from quorate.testing import run_app
 
     async with run_app(app) as rig:

@@ -7,9 +7,9 @@ import pytest
 
 import quorate.aio
 from app.admin.conftest import Shell, database, on_every_store, store
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE, until
-from app.workflows.scripted import Declined, Payment, World
+from app.support.apps.scripted_workflow_app import Declined, Payment, World
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
 from quorate import Unsupported
 from quorate.app.stores.cluster import ClusterStore
 

@@ -10,9 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from app.support.paths import TYPED
 from app.test_typing import PYRIGHT, SOURCES
 
-PROGRAM = Path(__file__).with_name("typed.py")
+PROGRAM = TYPED / "workflow.py"
 WRONG = {number for number, line in enumerate(PROGRAM.read_text("utf-8").splitlines(), 1) if "# wrong:" in line}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -25,7 +26,7 @@ def test_mypy_reports_exactly_the_wrong_lines(tmp_path):
         [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", PROGRAM.name],
         cwd=tmp_path, env={"MYPYPATH": str(SOURCES), "PATH": ""}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert set(map(int, re.findall(r"^typed\.py:(\d+): error", result.stdout, re.MULTILINE))) == WRONG, result.stdout
+    assert set(map(int, re.findall(r"^workflow\.py:(\d+): error", result.stdout, re.MULTILINE))) == WRONG, result.stdout
 
 
 @pytest.mark.skipif(PYRIGHT is None, reason="neither pyright nor basedpyright is installed")

@@ -1,0 +1,106 @@
+"""A program whose classes or stored fields have changed."""
+
+import msgspec
+import pydantic
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import Counter, rigged
+from quorate import CallFailed, ConfigError
+
+
+def version(class_name, stored=int, **options):
+    app = q.App("changed")
+
+    class Base(q.Component[str]):
+        @q.call
+        async def put(self, value: stored) -> None:
+            await self.state.put(value)
+            await self.state.map("items", stored).put("a", value)
+
+        @q.call
+        async def rewrite(self) -> stored:
+            await self.state.put(value := await self.state.get(stored, default=0))
+            return value
+
+        @q.call
+        async def rewrite_item(self) -> None:
+            items = self.state.map("items", stored)
+            await items.put("a", await items.get("a"))
+
+    return app, app.sharded(slots=1, **options)(type(class_name, (Base,), {}))
+
+
+@pytest.mark.parametrize(("name", "total"), [("Cart", 100), (None, 0)])
+@in_event_loop
+async def test_renamed_class_keeps_its_state_by_name_or_warns(name, total, caplog):
+    (old, cart), (new, basket) = version("Cart"), version("Basket", name=name)
+    async with quorate.aio.local() as client:
+        async with old.run(client):
+            await cart.at("anna").put(100)
+        async with new.run(client):
+            assert await basket.at("anna").rewrite() == total
+    assert ("stored component Cart that no worker declares" in caplog.text) is (name is None)
+
+
+@pytest.mark.parametrize("kind", ["singleton", "daemon"])
+def test_name_is_checked(kind):
+    class Keeper(q.Component[None]): ...
+
+    app = q.App("names")
+    for name in "", "a.b", "a/b", 7:
+        with pytest.raises(ConfigError, match="invalid name="):
+            getattr(app, kind)(name=name)(Keeper)
+    getattr(app, kind)(name="Old")(Keeper)
+    assert list(app.definitions) == ["Old"]
+
+
+@pytest.mark.parametrize("method", ["rewrite", "rewrite_item"])
+@pytest.mark.parametrize("base", [msgspec.Struct, pydantic.BaseModel])
+@in_event_loop
+async def test_write_that_drops_stored_fields_warns_once(base, method, caplog):
+    class Old(base):
+        cents: int
+
+    class New(Old):
+        coupon: str = ""
+
+    (old, old_cart), (new, new_cart) = version("Cart", dict[str, Old]), version("Cart", dict[str, New])
+    async with quorate.aio.local() as client:
+        async with new.run(client):
+            for key in "ab":
+                await new_cart.at(key).put({"book": New(cents=1, coupon="x"), "pen": New(cents=2)})
+        async with new.run(client):
+            await getattr(new_cart.at("a"), method)()
+            await new_cart.at("a").put({"book": New(cents=1, coupon="x")})
+        assert "drops" not in caplog.text
+        async with old.run(client):
+            for key in "ab":
+                await getattr(old_cart.at(key), method)()
+    assert caplog.text.count("does not have: coupon.") == 1
+
+
+@rigged
+async def test_idempotent_method_is_a_transaction_for_a_caller_that_still_declares_it_plain(rig):
+    def declare(app, **options):
+        @app.sharded(slots=1)
+        class Account(Counter):
+            @q.call(**options)
+            async def pay(self, cents: int) -> int:
+                if await self.add(-cents) < 0:
+                    raise ValueError("insufficient")
+                return self.total
+
+        return Account.at
+
+    declare(rig.app, idempotent=True)
+    earlier = q.App(rig.app.name)
+    account = declare(earlier)
+    await rig.start()
+    async with earlier.connect(rig.client):
+        await account("a").add(10)
+        with pytest.raises(CallFailed, match="insufficient"):
+            await account("a").pay(100)
+        assert [await account("a").pay(3), await account("a").pay(3)] == [7, 4]

@@ -1,0 +1,189 @@
+"""A worker that fills up, hands its slots over, and leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from typing import Any
+
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.support.scenario import play
+from quorate import (
+    CallFailed,
+    Moved,
+)
+from quorate.app.calling import reference
+from quorate.app.core.records.wire import Call, Message
+from quorate.app.placement import membership
+from quorate.app.runtime import host
+
+
+def test_worker_leaves_at_once_although_no_worker_takes_its_daemon() -> None:
+    app = q.App("leaving")
+
+    @app.daemon(per="worker")
+    class Cache(q.Component[None]):
+        @q.call
+        async def ping(self) -> None: ...
+
+    @app.daemon(per="node")
+    class Metrics(q.Component[None]):
+        @q.call
+        async def where(self) -> str:
+            return "here"
+
+    @app.singleton
+    class Broken(q.Component[None]):
+        def __init__(self) -> None:
+            raise LookupError("no settings")
+
+        @q.call
+        async def ping(self) -> None: ...
+
+    async def main() -> None:
+        async with quorate.aio.local() as client, app.run(client, name="w2", node="host"):
+            async with app.run(client, name="w1", node="host"):
+                await Cache.at(worker="w1").ping()
+                with pytest.raises(CallFailed, match="Broken could not be activated: __init__ raised LookupError"):
+                    await Broken.at().ping()
+                begun = time.monotonic()
+            assert time.monotonic() - begun < 5.0
+            assert await Metrics.at(node="host").where() == "here"
+
+    asyncio.run(main())
+
+
+def test_worker_owns_more_slots_than_a_session_had_keys() -> None:
+    app = q.App("many")
+
+    @app.sharded(slots=200, state="memory")
+    class Cell(q.Component[int]):
+        @q.read
+        async def ping(self) -> None: ...
+
+    async def main() -> None:
+        async with quorate.aio.local() as client:
+            await client.set_limits(session_keys=100)
+            async with app.run(client) as running:
+                await asyncio.gather(*(Cell.at(number, timeout=30).ping() for number in range(1000)))
+                assert running.host is not None
+                assert len(running.host.owned) == 200
+                assert (await client.limits())["session_keys"] == 201
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_full_worker_logs_it_and_does_not_delay_leaving_workers(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(membership, "SESSION_KEYS_MAX", 100)
+    monkeypatch.setattr(membership, "FULL_SECONDS", 0.01)
+    app = q.App("full")
+
+    @app.sharded(slots=150, state="memory")
+    class Cell(q.Component[int]):
+        @q.read
+        async def ping(self) -> None: ...
+
+    async def main() -> None:
+        async with quorate.aio.local() as client:
+            await client.set_limits(session_keys=100)
+            async with app.run(client, name="w1"):
+                while "slots and cannot take more, because cluster limit SESSION_KEYS exceeded" not in caplog.text:
+                    await asyncio.sleep(0.01)
+                async with app.run(client, name="w2", stop_seconds=1000.0):
+                    await asyncio.gather(*(Cell.at(number, timeout=30).ping() for number in range(300)))
+                assert "slots without an owner, because the sessions of the others are full" in caplog.text
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_sigterm_ends_the_wait_of_a_worker() -> None:
+    app = q.App("signals")
+
+    async def scenario() -> None:
+        waiting = asyncio.ensure_future(app.running.wait_for_signal())
+        await asyncio.sleep(0)  # it listens now
+        os.kill(os.getpid(), signal.SIGTERM)
+        assert await waiting is signal.SIGTERM
+
+    play(app, scenario, remote=False)
+
+
+def test_reference_is_complete_in_every_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = q.App("threads")
+
+    @app.sharded(slots=4, state="memory")
+    class Mirror(q.Component[str]):
+        @q.read
+        async def show(self, text: str) -> str:
+            return text
+
+    remote = reference._remote_method
+
+    def remote_beside(method: Any) -> Any:
+        monkeypatch.setattr(reference, "_remote_method", remote)
+        assert callable(Mirror.at("b").show)  # what the other thread does meanwhile
+        return remote(method)
+
+    async def scenario() -> None:
+        monkeypatch.setattr(reference, "_remote_method", remote_beside)
+        assert await Mirror.at("a").show("text") == "text"
+
+    play(app, scenario)
+
+
+def test_worker_refuses_calls_of_a_slot_that_it_has_just_handed_over() -> None:
+    """It must not wait for a claim that its caller has seen before it: the caller sees an older one."""
+    app = q.App("handed-over")
+
+    @app.sharded(slots=1, state="memory")
+    class Mirror(q.Component[str]):
+        @q.read
+        async def show(self) -> str:
+            return "text"
+
+    async def scenario() -> None:
+        assert await Mirror.at("a").show() == "text"
+        worker = app.running.host
+        assert worker is not None
+        (owned,) = worker.owned.values()
+        call = Call(1, "Mirror.show", b"a", 0, owned.epoch, 5.0, b"\x90")
+        worker.disown(owned)
+        answers: list[Message] = []
+        with pytest.raises(Moved, match="Mirror 'a' does not belong to this worker"):
+            worker.receive(call, answers.append)
+        worker.own(owned.slot_id, owned.epoch + 1)  # so that it can leave
+        assert not answers
+
+    play(app, scenario, remote=False)
+
+
+def test_key_being_deactivated_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
+    app = q.App("room")
+
+    async def scenario() -> None:
+        assert await Key.at("a").touch() == "a"
+        await ending.wait()
+        assert await Key.at("b").touch() == "b"
+        go_on.set()
+
+    ending, go_on = asyncio.Event(), asyncio.Event()
+
+    @app.sharded(slots=4, passivate=0.0, max_active=1, state="memory")
+    class Key(q.Component[str]):
+        async def on_deactivate(self, reason: str, deadline: float) -> None:
+            ending.set()
+            await go_on.wait()
+
+        @q.call
+        async def touch(self) -> str:
+            return self.key
+
+    play(app, scenario)
