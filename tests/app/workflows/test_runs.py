@@ -299,8 +299,7 @@ async def test_runs_are_listed_by_status_and_start_time(world):
 
 @in_event_loop
 async def test_app_without_workflows_has_no_engine():
-    from app.shop import app
-
+    from app.support.apps.cart_worker import app
     from quorate.testing import run_app
 
     async with run_app(app) as rig:
