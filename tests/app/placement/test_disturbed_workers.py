@@ -221,7 +221,7 @@ def test_worker_that_dies_during_a_hand_over_does_not_delay_it(url: str, start_w
 
 
 def test_recovery_activates_a_bounded_number_of_keys_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(activation, "TURN_SECONDS", 1000.0)  # a slow machine does not count
+    monkeypatch.setattr(activation, "STARTING_SECONDS", 1000.0)  # a slow machine does not count
     app = q.App("herd")
     inside = most = 0
 

@@ -326,7 +326,7 @@ async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
 
     pulse = Mock()
     pulse.has_stalled.return_value = False
-    receiver = endpoint.RemoteDispatcher(
+    receiver = endpoint.RemoteEndpoint(
         Mock(host=_core.BaseHost({}, None, None, _core.Starter(None, None), None)), pulse, Idle(None, None)
     )
 
@@ -344,7 +344,7 @@ async def test_caller_whose_clock_has_stood_still_is_not_taken_for_late():
 @rigged
 async def test_key_is_not_activated_for_calls_that_were_refused_meanwhile(rig, monkeypatch):
     monkeypatch.setattr(host, "ACTIVATING_MAX", 1)
-    monkeypatch.setattr(activation, "TURN_SECONDS", PATIENCE)
+    monkeypatch.setattr(activation, "STARTING_SECONDS", PATIENCE)
     gate, activated = Gate(), []
 
     @rig.app.sharded(slots=1)
