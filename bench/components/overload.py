@@ -27,8 +27,7 @@ import quorate.app as q
 from common.output import machine, pyplot, save_plot, table
 from common.processes import MAIN, child, receive, send
 from common.pythons import comparable_python
-from quorate.app.state.store import Commit
-from quorate.app.stores.cluster import ClusterStore
+from quorate.app.state.store import Commit, StateStore
 from quorate.testing import ProcessCluster
 
 COMMAND: Final = (MAIN, "overload")
@@ -99,7 +98,7 @@ CASES: Final = {
 class SlowStore:
     """A store that makes one commit at a time."""
 
-    def __init__(self, store: ClusterStore) -> None:
+    def __init__(self, store: StateStore) -> None:
         self._store = store
         self._turn = asyncio.Lock()
 
@@ -114,7 +113,9 @@ class SlowStore:
 
 async def work(url: str, case: str) -> None:
     async with quorate.aio.connect(url) as client:
-        store: Any = SlowStore(ClusterStore(client.namespace(".quorate/app/overload/"))) if case == "store" else None
+        module = sys.modules.get("quorate.app.stores.cluster") or sys.modules["quorate.app.state.cluster"]  # or in 0.3
+        cluster = module.ClusterStore(client.namespace(".quorate/app/overload/"))
+        store: Any = SlowStore(cluster) if case == "store" else None
         async with app.run(client, store=store, stop_seconds=0):
             print(json.dumps("ready"), flush=True)
             await asyncio.to_thread(sys.stdin.read)

@@ -99,3 +99,13 @@ def test_import_cycle_is_detected(tmp_path: Path, closing_import: str) -> None:
     assert find_cycle(package) == []
     (package / "b.py").write_text(closing_import)
     assert set(find_cycle(package)) == {"package.a", "package.b"}
+
+
+def test_no_two_classes_of_the_framework_share_a_name() -> None:
+    sources = (
+        path.read_text(encoding="utf-8")
+        for path in (SOURCE / "quorate/app").rglob("*.p[xy]*")
+        if path.suffix in (".py", ".pxi")
+    )
+    names = [name for text in sources for name in re.findall(r"^(?:cdef )?class ([A-Z]\w*)", text, re.MULTILINE)]
+    assert {name for name in names if names.count(name) > 1} == set()

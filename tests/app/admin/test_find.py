@@ -213,8 +213,8 @@ def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url,
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_benchmark_measures_every_row(database):
-    script = Path(__file__).parents[3] / "bench/indexes.py"
-    command = [sys.executable, script, "--keys=2000", "--rounds=1", "--json"]
+    script = Path(__file__).parents[3] / "bench/__main__.py"
+    command = [sys.executable, script, "indexes", "--keys=2000", "--rounds=1", "--json"]
     results = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert all(figure > 0 for store in ("cluster", "postgres") for figure in results[store].values())
 

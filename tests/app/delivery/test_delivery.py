@@ -104,7 +104,7 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     fair_queues = rig.worker.dispatcher._fair_queues.values()
     assert max(fair.size for fair in fair_queues) <= 40
     assert len(items_in(rig, "queued")) == sum(fair.size for fair in fair_queues)
-    routes = sum(fair.running for fair in fair_queues if fair.lane is work.ROUTING)
+    routes = sum(fair.running for fair in fair_queues if fair.policy is work.ROUTING)
     assert routes <= work.ROUTING.window
     assert len(items_in(rig, "starting", "running")) - routes <= 4 * outbox.SENDING.window + 1
     gate.open()

@@ -1,4 +1,4 @@
-"""A call that cannot finish in time does not start. bench/overload.py has the rates."""
+"""A call that cannot finish in time does not start. `python -m bench overload` has the rates."""
 
 from __future__ import annotations
 

@@ -14,9 +14,9 @@ from urllib.parse import unquote
 
 from quorate.app.cleanup.compaction import ANY_MAP, compact
 from quorate.app.cleanup.erasure import sweep_erased
-from quorate.app.delivery.fair_queue import Lane
+from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.receipts import SWEEP_RECEIPT, release
-from quorate.app.delivery.work import Done, Queue, Verdict, WorkItem, WorkKind
+from quorate.app.delivery.work import Done, Queue, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.runs import STEP_RESULT, hold_result
@@ -25,7 +25,7 @@ from quorate.client.keys import prefix_end
 
 __all__ = ["Sweeps"]
 
-SWEEPING: Final = Lane(512, 512)
+SWEEPING: Final = QueuePolicy(512, 512)
 """As many start at a time as a pipelined key can create during one commit."""
 PAGES_MAX: Final = 8
 """The maximum number of commits that the sweep of one map has in the queue of its key."""
@@ -45,7 +45,7 @@ class Sweeps(WorkKind):
         """Return how many sweeps of the component wait."""
         return queue.fair_queue.size
 
-    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
         """See :class:`WorkKind`."""
         return SWEEPING, item.owned.slot_id[0], item.key
 

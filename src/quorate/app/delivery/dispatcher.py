@@ -1,6 +1,6 @@
 """Runs the stored work that is due, so that a slow, failing or absent receiver delays only its own items.
 
-An item that waits never has an asyncio task. Each component has a fair queue with a budget of its own for each lane,
+An item that waits never has an asyncio task. Each component has a fair queue with a budget of its own for each policy,
 and within it each receiving key has a window. ``work.py`` has the states of an item.
 """
 
@@ -12,14 +12,26 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Hashable
+from collections.abc import AsyncIterator, Callable
 from typing import Final, final
 
 from quorate.app.core._core import Window
 from quorate.app.delivery.blocked import BlockedQueues
-from quorate.app.delivery.fair_queue import FairQueue, Lane
+from quorate.app.delivery.fair_queue import FairQueue, QueuePolicy
 from quorate.app.delivery.scheduler import Scheduler, retry_pause
-from quorate.app.delivery.work import ROUTING, Absent, Done, Failed, ItemId, Later, Prevented, Routed, Verdict, WorkItem
+from quorate.app.delivery.work import (
+    ROUTING,
+    Absent,
+    Done,
+    Failed,
+    ItemId,
+    Later,
+    Prevented,
+    QueueId,
+    Routed,
+    Verdict,
+    WorkItem,
+)
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
@@ -56,7 +68,7 @@ class Dispatcher:
         self._loop = environment.tasks.loop
         self._clock = environment.runtime.clock
         self._store = store
-        self._fair_queues: dict[tuple[Lane, str], FairQueue[WorkItem]] = {}
+        self._fair_queues: dict[tuple[QueuePolicy, str], FairQueue[WorkItem]] = {}
         self._blocked = BlockedQueues(environment, watcher, self.wake)
         self._stalls: set[tuple[OwnedSlot, bytes, str]] = set()
         self._is_advance_due = False
@@ -79,21 +91,22 @@ class Dispatcher:
             self._queue_for(item, receiver, is_new=is_new)
 
     def _queue_for(self, item: WorkItem, receiver: Address | None, *, is_new: bool, has_failed: bool = False) -> None:
-        place = item.kind.choose_queue(item, receiver or item.receiver, has_failed or item.failures > 0)
-        self._enqueue(item, *place, is_new)
+        has_failed |= item.failures > 0
+        self._enqueue(item, item.kind.choose_queue(item, receiver or item.receiver, has_failed), is_new)
 
-    def _enqueue(self, item: WorkItem, lane: Lane, component: str, receiver: Hashable, is_new: bool = False) -> bool:
+    def _enqueue(self, item: WorkItem, id: QueueId, is_new: bool = False) -> bool:
         """Return whether the item is queued now."""
+        policy, component, receiver = id
         if item.is_held or item.owned.closing:
             self.scheduler.put_back(item)
             return False
-        fair_queue = self._fair_queues.get((lane, component))
+        fair_queue = self._fair_queues.get((policy, component))
         if fair_queue is None:
-            fair_queue = self._fair_queues[lane, component] = FairQueue(lane, self._drop)
+            fair_queue = self._fair_queues[policy, component] = FairQueue(policy, self._drop)
         self.scheduler.take_out(item)
         item.state = "queued"
         self.wake()
-        must_fit = item.is_urgent or lane.is_routing
+        must_fit = item.is_urgent or policy.is_routing
         if (queue := fair_queue.add(receiver, item, time.monotonic(), is_new=is_new, must_fit=must_fit)) is None:
             return False
         item.queue = queue
@@ -135,7 +148,7 @@ class Dispatcher:
         self._room.set()
         # Dropped items are read again, a few slots at a time, once the earlier ones have been routed.
         if any(fair.is_missing for fair in fair_queues) and not (
-            self.scheduler.is_reading or any(fair.lane.is_routing and fair.has_ready for fair in fair_queues)
+            self.scheduler.is_reading or any(fair.policy.is_routing and fair.has_ready for fair in fair_queues)
         ):
             for source in [source for fair in fair_queues for source in fair.missing()]:
                 self.scheduler.read(*source)
@@ -155,11 +168,11 @@ class Dispatcher:
     async def _run(self, item: WorkItem) -> None:
         queue, fair_queue = item.queue, item.queue.fair_queue
         verdict = await self._attempt(item)
-        while fair_queue.lane.keeps_task and self._may_go_on(item, verdict):
+        while fair_queue.policy.keeps_task and self._may_go_on(item, verdict):
             verdict = await self._attempt(item)
         if item.state == "starting":
             self._environment.deadlines.remove(item)
-            if fair_queue.lane.is_retry and isinstance(verdict, (Failed, Prevented)):
+            if fair_queue.policy.is_retry and isinstance(verdict, (Failed, Prevented)):
                 now = time.monotonic()
                 self._paced_until = max(self._paced_until, now) + FAILURE_SECONDS
                 self._loop.call_later(self._paced_until - now, self._free, fair_queue)
@@ -217,13 +230,13 @@ class Dispatcher:
                 problems.remove(item.owned, item.key, item.kind.label(item.name, None))
                 self._queue_for(item, verdict.receiver, is_new=False, has_failed=verdict.has_failed)
             case Absent():
-                if self._enqueue(item, ROUTING, verdict.slot_id[0], verdict):
+                if self._enqueue(item, (ROUTING, verdict.slot_id[0], verdict)):
                     self._blocked.block(item.queue, verdict.slot_id, verdict.reason)
             case Failed():
                 queue.failures = 0
                 self._postpone(item, receiver, verdict.error, verdict.failures, verdict.retry_at)
             case Prevented(owner=owner) if receiver and owner and (queue.obstacle or queue.fair_queue.can_block):
-                if self._enqueue(item, queue.fair_queue.lane, receiver.component, receiver):
+                if self._enqueue(item, (queue.fair_queue.policy, receiver.component, receiver)):
                     self._blocked.pause(queue, receiver, item, verdict)
             case Prevented():
                 failures = item.failures + 1

@@ -14,26 +14,26 @@ from typing import Any, Final, Generic, Protocol, TypeVar, final
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Alarm
 
-__all__ = ["FairQueue", "Lane", "ReceiverQueue"]
+__all__ = ["FairQueue", "QueuePolicy", "ReceiverQueue"]
 
 QUEUED_MAX: Final = 20_000
 """The maximum number of waiting items in one fair queue. It may have half as many queues."""
 RUNNING_MAX: Final = 1000
 
 
-class Stored(Protocol):
+class Rereadable(Protocol):
     """An item that knows where it can be read again."""
 
     @property
     def source(self) -> Any: ...
 
 
-T = TypeVar("T", bound=Stored)
+T = TypeVar("T", bound=Rereadable)
 
 
 @dataclass(frozen=True, eq=False)
-class Lane:
-    """A class of work. ``starting_max`` items of one component start at a time, and ``window`` for a new receiver."""
+class QueuePolicy:
+    """``starting_max`` items of one component start at a time. A new receiver runs ``window`` of them."""
 
     starting_max: int
     window: int
@@ -71,10 +71,10 @@ class ReceiverQueue(Generic[T]):
 
 @final
 class FairQueue(Generic[T]):
-    """The queues of one lane and one component. They take turns. ``forget`` is called with each dropped item."""
+    """The queues of one policy and one component. They take turns. ``forget`` is called with each dropped item."""
 
-    def __init__(self, lane: Lane, forget: Callable[[T], None]) -> None:
-        self.lane: Final = lane
+    def __init__(self, policy: QueuePolicy, forget: Callable[[T], None]) -> None:
+        self.policy: Final = policy
         self.queues: Final[dict[Hashable, ReceiverQueue[T]]] = {}
         self.size = 0
         self.starting = 0
@@ -93,7 +93,7 @@ class FairQueue(Generic[T]):
     @property
     def can_start(self) -> bool:
         """Whether :meth:`start` has an item to return."""
-        return bool(self._ready) and self.starting < self.lane.starting_max and self.running < RUNNING_MAX
+        return bool(self._ready) and self.starting < self.policy.starting_max and self.running < RUNNING_MAX
 
     @property
     def can_block(self) -> bool:
@@ -115,7 +115,7 @@ class FairQueue(Generic[T]):
             self._forget(item)
             return None
         if queue is None:
-            queue = self.queues[receiver] = ReceiverQueue(self, receiver, self.lane.window)
+            queue = self.queues[receiver] = ReceiverQueue(self, receiver, self.policy.window)
         if self.size >= QUEUED_MAX:
             self._trim()
         queue.waiting[item] = now

@@ -25,7 +25,7 @@ from quorate.app.core._core import calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
-from quorate.app.delivery.fair_queue import Lane
+from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.work import (
     ROUTING,
     Absent,
@@ -34,6 +34,7 @@ from quorate.app.delivery.work import (
     Later,
     Prevented,
     Queue,
+    QueueId,
     Routed,
     Verdict,
     WorkItem,
@@ -61,8 +62,8 @@ __all__ = ["Outbox"]
 
 RETRY: Final = Retry()
 """The policy of a method that declares none."""
-SENDING: Final = Lane(128, 16, keeps_task=True)
-RETRYING: Final = Lane(32, 16, is_retry=True)
+SENDING: Final = QueuePolicy(128, 16, keeps_task=True)
+RETRYING: Final = QueuePolicy(32, 16, is_retry=True)
 BATCH_MESSAGES: Final = 64
 ERROR_MAX: Final = 500
 
@@ -106,7 +107,7 @@ class Outbox(WorkKind):
         """Return how many pairs wait to be routed."""
         return len(queue.waiting) if queue.receiver is None else 0
 
-    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
         """See :class:`WorkKind`."""
         if receiver is None:
             return ROUTING, item.owned.slot_id[0], None
@@ -115,7 +116,7 @@ class Outbox(WorkKind):
     async def attempt(self, item: WorkItem) -> Verdict:
         """Route a pair, or deliver as many of its messages as its share of the receiver's window allows."""
         queue = item.queue
-        if queue.fair_queue.lane.is_routing:
+        if queue.fair_queue.policy.is_routing:
             return await self._route(item)
         with contextlib.closing(item.owned.open(item.key)) as state:
             return await self._deliver(state, item, max(queue.window // (queue.running + len(queue.waiting)), 1))

@@ -11,9 +11,9 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.delivery.fair_queue import Lane
+from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.poison import TRIAL, PoisonDetector, next_step, worker_lost
-from quorate.app.delivery.work import Done, Failed, Later, Verdict, WorkItem, WorkKind
+from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import backoff
@@ -29,8 +29,8 @@ from quorate.errors import QuorateError
 
 __all__ = ["Reminders", "begin_trial"]
 
-REMINDING: Final = Lane(32, 1)
-RETRYING: Final = Lane(32, 1, is_retry=True)
+REMINDING: Final = QueuePolicy(32, 1)
+RETRYING: Final = QueuePolicy(32, 1, is_retry=True)
 """Few start at a time, because each may have to activate its key."""
 LIMIT_SECONDS: Final = 30.0
 DEATH_PAUSE_SECONDS: Final = 10.0
@@ -64,7 +64,7 @@ class Reminders(WorkKind):
         """See :class:`WorkKind`."""
         return f"on_reminder({name.decode(errors='replace')!r})"
 
-    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
         """See :class:`WorkKind`."""
         return RETRYING if has_failed else REMINDING, item.owned.slot_id[0], item.key
 

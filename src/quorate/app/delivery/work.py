@@ -24,22 +24,24 @@ from collections.abc import Hashable
 from typing import Final, Literal, NamedTuple, TypeAlias, final
 
 from quorate.app.core.records.slots import Claim, SlotId
-from quorate.app.delivery.fair_queue import Lane, ReceiverQueue
+from quorate.app.delivery.fair_queue import QueuePolicy, ReceiverQueue
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Address, Entry, Kind
 from quorate.errors import QuorateError
 
 __all__ = [
-    "ROUTING", "Absent", "Done", "Failed", "ItemId", "Later", "Prevented", "Queue", "Routed", "Verdict", "WorkItem",
-    "WorkKind",
+    "ROUTING", "Absent", "Done", "Failed", "ItemId", "Later", "Prevented", "Queue", "QueueId", "Routed", "Verdict",
+    "WorkItem", "WorkKind",
 ]  # fmt: skip
 
 ItemId: TypeAlias = tuple[OwnedSlot, bytes, Kind, bytes]
 """The slot, the key, and the kind and the name of the entry."""
+QueueId: TypeAlias = tuple[QueuePolicy, str, Hashable]
+"""A policy, the component whose budget is used, and the receiver."""
 Queue: TypeAlias = "ReceiverQueue[WorkItem]"
 
-ROUTING: Final = Lane(16, 16, is_routing=True)
-"""The lane of the items whose receiver is not known yet, or has no worker."""
+ROUTING: Final = QueuePolicy(16, 16, is_routing=True)
+"""The policy for the items whose receiver is not known yet, or has no worker."""
 
 
 @final
@@ -99,8 +101,8 @@ class WorkKind(abc.ABC):
         return 0
 
     @abc.abstractmethod
-    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> tuple[Lane, str, Hashable]:
-        """Return the lane of a due item, the component whose budget it uses, and the receiver for which it waits."""
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
+        """Return the queue in which a due item waits."""
 
     @abc.abstractmethod
     async def attempt(self, item: WorkItem) -> Verdict:
