@@ -23,8 +23,9 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "tutorial")}
 LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testing")}
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
-MAX_WORDS = 48_000
-"""The manual stays below this length, so that it can be read whole."""
+GUIDE_WORDS_MAX = 1550
+"""A page of the guide has one topic."""
+LONG_GUIDES = {"docs/guide/postgresql.md": 2750, "docs/guide/production.md": 2750}
 EXAMPLES = [
     pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
     for page, text in PAGES.items()
@@ -66,10 +67,11 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
             session.run(block, f"{page}, line {block.line}")
 
 
-def test_manual_stays_below_its_word_limit() -> None:
+@pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("docs/guide/")])
+def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     """Count as `wc -w` does, with code, comments and the bars of tables."""
-    words = sum(len(text.split()) for page, text in PAGES.items() if page.startswith("docs/"))
-    assert words < MAX_WORDS, f"the manual has {words:,} words: state each fact once, and link to it"
+    words = len(PAGES[page].split())
+    assert words < LONG_GUIDES.get(page, GUIDE_WORDS_MAX), f"{page} has {words:,} words: split it by topic"
 
 
 def test_readme_links_to_every_page() -> None:

@@ -14,20 +14,7 @@
     async with app.run("quorate://h1:7400"):
         total = await Cart.at("anna").add(1290)
 
-Each layer uses only those below it::
-
-    application, running, sync     put the parts together
-    metrics, tracing, checkup      observe a worker
-    admin/       the queries and operations behind the command line
-    workflows/   runs, their journal and its replay (start with driver.py)
-    jobs/        schedules and their component
-    hosting/     owned slots, activations, waiting and failing calls, reminders, the outbox
-    calling/     references, routing, retries
-    placement/   the table, plans, claims, membership
-    state/       the commit of a call (start with key.py); StateStore and its implementations
-    transport/   frames, connections, encryption
-    model/       components, methods, codec, context: declarations without I/O
-    core/        the compiled path of a successful call (start with _core.pyx)
+docs/internals/architecture.md describes the folders, and follows a call, a message and a run through them.
 """
 
 from __future__ import annotations
