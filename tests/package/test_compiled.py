@@ -36,7 +36,7 @@ def test_module_has_a_stub(source: Path) -> None:
 @pytest.mark.parametrize("source", SOURCES, ids=NAMES)
 def test_module_has_no_typed_memoryview(source: Path) -> None:
     """A single one adds 20,000 lines of C to a module. Use a pointer or PyObject_GetBuffer instead."""
-    for path in (source, *source.parent.glob("*.px[di]")):
+    for path in (source, *source.parent.rglob("*.px[di]")):
         assert not re.search(r"\w\[(::1|:)(, *(::1|:))*\] \w+", path.read_text(encoding="utf-8")), path.name
 
 

@@ -1,6 +1,6 @@
 """Outgoing calls that are nested, have to wait or have failed, and streams and broadcasts.
 
-The path of a call is the state machine in ``core/outgoing.pxi``.
+The path of a call is the state machine in ``core/caller/outgoing.pxi``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The slots that this worker owns, and the activations in them.
 
-``core/dispatching.pxi`` passes a call to its activation. This file serves calls without an activation, or for a moving
+``core/worker/dispatching.pxi`` passes a call to its activation. This file serves calls without one, or for a moving
 slot.
 
 Keys of sharded components are activated by their first call and deactivated when they are idle. Singletons and daemons

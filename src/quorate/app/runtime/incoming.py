@@ -1,4 +1,4 @@
-"""Incoming calls, reads, casts and streams as invocations. They extend ``core/invocation.pxi``."""
+"""Incoming calls, reads, casts and streams as invocations. They extend ``core/worker/invocation.pxi``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Invocations, and those that the worker itself starts. ``core/invocation.pxi`` has their life cycle."""
+"""Invocations, and those that the worker itself starts. ``core/worker/invocation.pxi`` has their life cycle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which of an instance's waiting invocations to refuse. ``core/turns.pxi`` starts the others.
+"""Decides which of an instance's waiting invocations to refuse. ``core/worker/turns.pxi`` starts the others.
 
 An invocation waits first for its key, and then in a line of ``capacity.py`` for the worker. A call that cannot finish
 in time does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.

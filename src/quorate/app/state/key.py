@@ -2,7 +2,7 @@
 
 One commit of a key is in flight at a time. Changes that arrive meanwhile build on it and are merged into the next one.
 If a commit fails, all later ones are discarded, and the key is loaded again. No task owns a commit, so no cancellation
-can leave it half handled. ``core/commits.pxi`` queues and sends the commits.
+can leave it half handled. ``core/state/commits.pxi`` queues and sends the commits.
 """
 
 from __future__ import annotations

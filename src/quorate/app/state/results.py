@@ -1,7 +1,7 @@
 """Keeps the results of idempotent calls, so that a repeated call returns the first result and has no effect.
 
 An ordinary result lives in the head for about a minute. A result for an ``idempotency_key=`` has an entry of its own,
-and so has an ordinary one that the head has no room for. ``core/results.pxi`` keeps those in the head.
+and so has an ordinary one that the head has no room for. ``core/state/results.pxi`` keeps those in the head.
 """
 
 from __future__ import annotations

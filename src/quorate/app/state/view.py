@@ -6,8 +6,8 @@ invocation it is refused; elsewhere it is a commit of its own.
 An instance may keep copies of its state in attributes. So whenever a write is dropped or its outcome is unknown, the
 view becomes *stale*: it refuses all further writes, and the instance is replaced.
 
-``core/values.pxi`` does the reads and writes of the value that need not wait. The methods around it are ``async def``
-nevertheless, because programs and libraries ask ``inspect`` whether they have to await something.
+``core/state/values.pxi`` does the reads and writes of the value that need not wait. The methods around it are
+``async def`` nevertheless, because programs and libraries ask ``inspect`` whether they have to await something.
 """
 
 from __future__ import annotations

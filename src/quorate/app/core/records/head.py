@@ -2,7 +2,7 @@
 
 A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
 must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
-protects the later fields from Quorate 0.2. ``core/commits.pxi`` encodes heads.
+protects the later fields from Quorate 0.2. ``core/state/commits.pxi`` encodes heads.
 """
 
 from __future__ import annotations
