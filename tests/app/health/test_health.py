@@ -61,7 +61,7 @@ async def test_failing_activations_count_until_they_are_old(patient, monkeypatch
         await eventually(lambda: value(patient.scrape(), "quorate_app_health", status="needs_attention"))
         assert value(patient.scrape(), "quorate_app_failing_ratio", component="Ward") == 1
         assert value(patient.scrape(), "quorate_app_events_total", event="activation_failed") == 3
-        monkeypatch.setattr(traffic, "WINDOW_SECONDS", 0.0)
+        monkeypatch.setattr("quorate.app.core._core.OUTCOME_SECONDS", 0.0)
         await health_with(client)
 
 

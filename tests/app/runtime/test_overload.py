@@ -18,10 +18,10 @@ from quorate import NoQuorum, Overloaded, RequestTimeout, Unreachable
 from quorate.app.calling import caller
 from quorate.app.core import _core
 from quorate.app.core._core import Durations
+from quorate.app.core.flood import Flood
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.wire import ADMIN, Call
-from quorate.app.runtime import activation, capacity, endpoint, host, mailbox, watchdog
-from quorate.app.runtime.admission import Flood
+from quorate.app.runtime import activation, endpoint, host, mailbox, watchdog
 from quorate.app.state.store import Address
 from quorate.app.values import exceptions
 
@@ -115,7 +115,7 @@ async def test_calls_are_refused_on_arrival_once_the_queue_is_longer_than_their_
 @rigged
 async def test_call_that_finds_its_key_idle_runs_and_corrects_a_wrong_estimate(rig, monkeypatch):
     monkeypatch.setattr(_core, "LATE_SECONDS", PATIENCE)
-    monkeypatch.setattr(capacity, "TICK_SECONDS", PATIENCE)
+    monkeypatch.setattr(_core, "TICK_SECONDS", PATIENCE)
     desk, gate, _ = declare(rig)
     await rig.start()
     await desk.at("a").work("warm")
@@ -165,9 +165,9 @@ async def test_burst_that_fits_is_served_whole_and_in_order(rig, remote):
 
 @rigged
 async def test_burst_of_casts_is_not_dropped_because_the_slice_of_the_loop_is_used_up(rig, monkeypatch):
-    monkeypatch.setattr(capacity, "SLICE_SECONDS", 0)
-    monkeypatch.setattr(capacity, "SERVE_SECONDS", 0)
-    monkeypatch.setattr(capacity, "TICK_SECONDS", 0)
+    monkeypatch.setattr(_core, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(_core, "SERVE_SECONDS", 0)
+    monkeypatch.setattr(_core, "TICK_SECONDS", 0)
     desk, _, started = declare(rig)
     await rig.start()
     await desk.at("a").get()
@@ -222,9 +222,9 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
 
     await rig.start()
     await Slow.at("late").get()
-    calls = asyncio.gather(*(Slow.at(str(number), timeout=600).work() for number in range(capacity.THREADS + 5)))
+    calls = asyncio.gather(*(Slow.at(str(number), timeout=600).work() for number in range(_core.THREADS + 5)))
     try:
-        await until(lambda: len(started), capacity.THREADS)
+        await until(lambda: len(started), _core.THREADS)
         with pytest.raises(Overloaded, match="all 32 threads"):
             await Slow.at("late", timeout=2).work()
         assert await Quick.at("a").work() == "done"
@@ -235,12 +235,12 @@ async def test_call_waits_for_a_thread_before_it_starts_and_other_components_kee
     finally:
         release.set()
     await calls
-    assert len(started) == capacity.THREADS + 5
+    assert len(started) == _core.THREADS + 5
 
 
 @rigged
 async def test_threads_that_call_their_own_component_do_not_wait_for_each_other(rig):
-    barrier = threading.Barrier(capacity.THREADS + 1, timeout=PATIENCE)
+    barrier = threading.Barrier(_core.THREADS + 1, timeout=PATIENCE)
 
     @rig.app.sharded(slots=1)
     class Tree(Counter):
@@ -254,12 +254,12 @@ async def test_threads_that_call_their_own_component_do_not_wait_for_each_other(
             return 1
 
     await rig.start()
-    parents = asyncio.gather(*(Tree.at(str(number)).parent() for number in range(capacity.THREADS)))
-    await until(lambda: barrier.n_waiting, capacity.THREADS)
+    parents = asyncio.gather(*(Tree.at(str(number)).parent() for number in range(_core.THREADS)))
+    await until(lambda: barrier.n_waiting, _core.THREADS)
     outside = asyncio.ensure_future(Tree.at("hub").child())
     await until(lambda: any(one._line for one in rig.worker.host.activations()))
     await asyncio.to_thread(barrier.wait)
-    assert sum(await parents) + await outside == capacity.THREADS + 1
+    assert sum(await parents) + await outside == _core.THREADS + 1
 
 
 @rigged

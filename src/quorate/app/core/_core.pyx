@@ -5,26 +5,30 @@
 
 ::
 
-    references.pxi   at() finds the slot of a key; a method encodes its arguments
-    outgoing.pxi     the call is numbered, routed to the slot's owner, and entered in the table of open calls
-    frames.pxi       messages share frames
-    dispatching.pxi  the worker finds the slot and the activation
-    capacity.pxi     the worker has room for it
-    turns.pxi        the key is free
-    tasks.pxi        the first step runs without a task of its own
-    invocation.pxi   the life of the call: one state machine, from its start to its answer
-    messages.pxi     a message is recognized by its sequence number, and leaves a receipt
-    values.pxi       its code reads the cached value, and its writes join the transaction
-    outbox.pxi       the messages that it sends join the transaction too, and later become calls
-    results.pxi      a repeated call finds its first result
-    commits.pxi      the changes make a new head, and wait for their commit
-    groups.pxi       the commits of many keys share a transaction of the cluster
+    caller/references    at() finds the slot of a key; a method encodes its arguments
+    caller/outgoing      the call is numbered, routed to the slot's owner, and entered in the table of open calls
+    caller/frames        messages share frames, in both directions
+    worker/dispatching   the worker finds the slot and the activation; worker/outcomes counts the call
+    worker/capacity      the worker has room for it
+    worker/turns         the key is free
+    worker/tasks         the first step runs without a task of its own
+    worker/invocation    the life of the call: one state machine, from its start to its answer
+    worker/messages      a message is recognized by its sequence number, and leaves a receipt
+    state/results        a repeated call finds its first result
+    state/values         its code reads the cached value, and its writes join the transaction
+    state/outbox         the messages that it sends join the transaction too, and later become calls
+    state/changes        the changes make a new head
+    state/commits        they wait for their commit
+    state/groups         the commits of many keys share a transaction of the cluster
 
-A class named ``Base...`` has one subclass in Python, which adds what a successful call does not need: errors, waiting,
-moves and retries. The base calls those methods by name.
+Each is a ``.pxi`` file. Those beside this file serve all of them.
 
-This module imports only records, which do not import it, so every folder of the framework may use it. An object belongs
-to one event loop, and only that loop's thread changes it. All times are seconds of ``time.monotonic()``.
+A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
+need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
+``abstract``, and ``_core.pyi`` has its signature.
+
+Of the framework, ``core/`` imports only its own files, so every other folder may use it. An object belongs to one event
+loop, and only that loop's thread changes it. All times are seconds of ``time.monotonic()``.
 """
 
 cimport cython
@@ -58,13 +62,15 @@ from threading import get_ident
 import msgspec
 
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
-from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.variables import current_headers
-from quorate.app.core.variables import current
+from quorate.app.core.flood import FLOOD_SHARE, Flood
+from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
-from quorate.app.core.records.failures import encode_error
+from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD
 from quorate.app.core.records.wire import decode_messages, encode_message
-from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Rejected
+from quorate.app.core.variables import current, current_headers
+from quorate.errors import (
+    CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected,
+)
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
 
@@ -74,6 +80,12 @@ cdef object FUTURE = asyncio.Future
 cdef object HEADERS = current_headers
 cdef Py_ssize_t PAIR_SIZE = PAIR_BYTES
 
+
+def abstract(self, *arguments, **named):
+    """Stand in for a method that the Python subclass implements."""
+    raise NotImplementedError(f"{type(self).__name__} does not implement an abstract method of its base class")
+
+
 include "records.pxi"
 include "steps.pxi"
 include "deadlines.pxi"
@@ -82,10 +94,12 @@ include "caller/frames.pxi"
 include "caller/references.pxi"
 include "caller/outgoing.pxi"
 include "worker/capacity.pxi"
+include "state/changes.pxi"
 include "state/commits.pxi"
 include "state/groups.pxi"
 include "state/values.pxi"
 include "state/results.pxi"
+include "worker/outcomes.pxi"
 include "worker/invocation.pxi"
 include "worker/messages.pxi"
 include "state/outbox.pxi"

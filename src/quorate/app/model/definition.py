@@ -65,15 +65,15 @@ class Definition(BaseDefinition):
         self._app_extensions = app.extensions
         self._find_runtime = app.runtime
         self.cls: Final = cls
-        self.name: Final = name or cls.__name__
+        self.name = name or cls.__name__
         self.declaration: Final = declaration
         self.passivate: Final = to_seconds(passivate, "passivate", may_be_infinite=True)
-        self.state: Final = state
+        self.state: StateMode = state
         self.max_active: Final = max_active
         self.where: Final = where
         self.pipeline: Final = pipeline
         self.expire: Final = None if expire is None else to_seconds(expire, "expire")
-        self.extensions: Final = Extensions() if is_internal else app.extensions
+        self.extensions: Extensions = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):
             raise ConfigError(f"{self.name} has an invalid state={state!r}: expected 'store', 'memory' or 'own'")

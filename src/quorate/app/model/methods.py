@@ -189,6 +189,8 @@ class Method(BaseMethod):
     Callers send the first ``sent`` parameters, or all of them. The others receive resources.
     """
 
+    retry: Retry | None
+
     def __init__(
         self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None
     ) -> None:
@@ -205,7 +207,7 @@ class Method(BaseMethod):
         self.is_exactly_once = self.kind == "call" and self.idempotent
         self.function = function
         self.path = f"{component}.{name}"
-        self.shown: Final = f"{self.path}()"
+        self.shown = f"{self.path}()"
         parameters = list(inspect.signature(function).parameters.values())
         self._parameters: Final = (parameters[1:] if parameters and parameters[0].name == "self" else parameters)[:sent]
         for parameter in self._parameters:

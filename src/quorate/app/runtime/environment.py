@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from quorate.app.core._core import Deadlines
+from quorate.app.core._core import Capacity, Deadlines
 from quorate.app.model.context import Runtime
-from quorate.app.runtime.capacity import Capacity
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.stats.problems import Problems
 

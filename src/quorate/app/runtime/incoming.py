@@ -11,13 +11,12 @@ from typing import Any, final
 
 import msgspec
 
-from quorate.app.core._core import TooLarge
+from quorate.app.core._core import Line, TooLarge
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.wire import CREDITS, Call, End, Reply, SendAnswer
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
-from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.state.view import StateView
 from quorate.errors import (

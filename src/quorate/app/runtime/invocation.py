@@ -8,11 +8,10 @@ from typing import Any, final
 
 from quorate.app.core._core import BaseInvocation, Refused
 from quorate.app.model.component import Component
-from quorate.app.model.extensions import Proceed
+from quorate.app.model.context import Runtime
+from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.functions import resolve
-from quorate.app.runtime.capacity import Line
 from quorate.app.state.view import StateView
-from quorate.app.stats.traffic import Outcomes
 from quorate.errors import Overloaded, QuorateError
 
 __all__ = ["InternalCall", "Invocation", "Refused"]
@@ -23,8 +22,8 @@ class Invocation(BaseInvocation):
 
     __slots__ = ()
 
-    line: Line
-    outcomes: Outcomes | None
+    runtime: Runtime
+    info: CallInfo | None
 
     def overloaded(self, key: object, reason: str) -> Overloaded:
         """Return the error for not starting the invocation."""

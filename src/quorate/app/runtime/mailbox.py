@@ -1,7 +1,7 @@
 """Decides which of an instance's waiting invocations to refuse. ``core/worker/turns.pxi`` starts the others.
 
-An invocation waits first for its key, and then in a line of ``capacity.py`` for the worker. A call that cannot finish
-in time does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.
+An invocation waits first for its key, and then in a :class:`Line` for the worker. A call that cannot finish in time
+does not start: it is checked when it arrives, by a timer while it waits, and when its turn comes.
 """
 
 from __future__ import annotations
@@ -10,12 +10,11 @@ import math
 import time
 from typing import Any, Final
 
-from quorate.app.core._core import FLOOD_SHARE, QUEUE_MAX, BaseActivation
+from quorate.app.core._core import QUEUE_MAX, BaseActivation, Line
+from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.model.component import Component
 from quorate.app.model.context import MAYBE
 from quorate.app.model.extensions import Extensions
-from quorate.app.runtime.admission import Flood
-from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.invocation import Invocation
 from quorate.app.state.view import StateView
@@ -45,9 +44,7 @@ class Mailbox(BaseActivation):
     messages: list[Invocation] | None
     _running: list[Invocation]
     _streams: dict[Invocation, None]
-    _line: Line | None
     _thread_waiter: Invocation | None
-    _flood: Flood | None
     _extensions: Extensions
 
     def __repr__(self) -> str:

@@ -51,8 +51,6 @@ class StateView(BaseStateView, State):
 
     __slots__ = ()
 
-    _changes_class = Changes
-
     key: KeyState
     definition: Definition
 

@@ -14,66 +14,16 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.core._core import BaseOutcomes
+from quorate.app.core._core import Outcomes
+from quorate.app.core.records.failures import RecentCalls
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
-from quorate.errors import InvalidArgument, Moved, QuorateError
 
 __all__ = ["Meter", "Outcomes", "RecentCalls", "Tally", "Traffic"]
 
-WINDOW_SECONDS: Final = 30.0
-"""The window over which the share of failing calls is computed."""
 METER_SECONDS: Final = 10.0
 """How far a report looks back, and how long the meter runs after the last one."""
 BUCKETS_PER_DOUBLING: Final = 4
-ERROR_MAX: Final = 300
-
-
-class RecentCalls(msgspec.Struct, omit_defaults=True):
-    """The recent calls of one component in one worker, and the error of the last one that failed."""
-
-    total: int = 0
-    failed: int = 0
-    error: str = ""
-
-
-@final
-class Outcomes(BaseOutcomes):
-    """Counts the calls of one component and those that fail, including calls that never start.
-
-    A call is added to ``total`` when it arrives, so that one that succeeds costs nothing more.
-    """
-
-    __slots__ = ("_error", "_marks", "failed")
-
-    def __init__(self) -> None:
-        self.failed = 0
-        self._error = ""
-        self._marks = deque([(time.monotonic(), 0, 0)])
-        """Earlier values of ``total`` and ``failed``, with their times."""
-
-    def add_error(self, error: QuorateError) -> None:
-        """Count the error of a call as a failure, unless it is an answer, the caller's fault, or a redirection."""
-        if not isinstance(error, (InvalidArgument, Moved)) and outcome_of(error) != "declared":
-            self.add_failure(str(error))
-
-    def add_failure(self, error: str) -> None:
-        """Count a call or an activation that has failed."""
-        self.failed += 1
-        self._error = error[:ERROR_MAX]
-
-    def mark(self, now: float) -> None:
-        """Advance the window of :meth:`recent`."""
-        self._marks.append((now, self.total, self.failed))
-        while len(self._marks) > 1 and self._marks[1][0] <= now - WINDOW_SECONDS:
-            self._marks.popleft()
-
-    def recent(self) -> RecentCalls:
-        """Return the calls in the window."""
-        _, total, failed = self._marks[0]
-        error = self._error.partition("\n")[0].encode(errors="backslashreplace").decode()
-        total, failed = self.total - total, self.failed - failed
-        return RecentCalls(max(total, failed), failed, error if failed else "")  # a call may be older than the window
 
 
 class Tally(msgspec.Struct):

@@ -30,12 +30,16 @@ cdef class BaseConnection:
     cdef public object _transport
     cdef public bytes _rest  # the received part of an incomplete frame
     cdef public Py_ssize_t _long_bytes  # of long messages that wait
+    cdef public dict _followers  # by the id of a long message: those that must not overtake it
     cdef public Py_ssize_t _unsent_bytes  # that the budget counts as waiting to be sent
     cdef readonly object _loop
     cdef object received
     cdef object buffer
     cdef string frame  # the next one: room for its headers, and the encoded messages
     cdef Py_ssize_t messages, frame_messages  # how many it has, and how many it takes
+
+    abort = set_reading = _refuse_request = _check_room = _send_long = _write_parts = _receive_greeting = abstract
+    _joined = _abort_unreadable = abstract
 
     def __init__(self, received, buffer):
         self.received, self.buffer, self._loop = received, buffer, asyncio.get_running_loop()
@@ -87,22 +91,19 @@ cdef class BaseConnection:
         self.messages += 1
         if self.frame.size() > PART_SIZE or self.messages >= self.frame_messages:
             self.frame_messages = min(2 * self.frame_messages, FRAME_MESSAGES_MAX)
-            self.write_frame()
+            self._write()
 
     cdef flush_soon(self, bint now):
         if self._flushing:
             return
         if now:
-            self.flush()
+            self._flush()
         else:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
-    def _write(self):
+    cpdef _write(self):
         """Write the pending messages as one frame."""
-        self.write_frame()
-
-    cdef write_frame(self):
         cdef uint8_t *to = <uint8_t *>self.frame.data()
         cdef int at
         to[HEADER_BYTES] = 0xDD
@@ -117,13 +118,10 @@ cdef class BaseConnection:
         if self._transport is not None and self.open:
             self._transport.write(frame)
 
-    def _flush(self):
-        self.flush()
-
-    cdef flush(self):
+    cpdef _flush(self):
         self._flushing, self.frame_messages = False, FIRST_FRAME_MESSAGES
         if self.messages:
-            self.write_frame()
+            self._write()
         if self._long_bytes:
             self._write_parts()
         if self._unsent_bytes:
@@ -170,4 +168,4 @@ cdef class BaseConnection:
         self._flushing = True
         self.received(messages)
         if not was_flushing:  # send what was answered meanwhile
-            self.flush()
+            self._flush()

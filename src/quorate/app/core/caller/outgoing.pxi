@@ -15,6 +15,8 @@ cdef class BasePeer:
     cdef int64_t last_id
     cdef bint is_busy  # whether the last answers arrived together; if so, the next calls are probably made together
 
+    tell = forget = _ended = _expire = _receive_other = abstract
+
     def __init__(self, Deadlines deadlines not None):
         self._deadlines, self._calls, self._earliest = deadlines, {}, INFINITY
         self.future_options = {"loop": deadlines.loop}
@@ -88,6 +90,9 @@ cdef class BaseCaller:
     cdef dict peers_by_worker, classes
     cdef int64_t last_number
     cdef object thread  # or greenlet; asking for the running loop costs a system call before Python 3.12
+
+    calls = _reference_class = _call_from_elsewhere = _inherit = _change_name = _wait_for_claim = _connect = abstract
+    _check_format = _error_of = _retry = _raise = abstract
 
     def __init__(self, str name, table, dict peers_by_worker, extensions):
         self._name, self._table, self.peers_by_worker = name, table, peers_by_worker

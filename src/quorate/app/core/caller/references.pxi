@@ -51,10 +51,12 @@ cdef class BaseMethod:
     """The codecs of a method, and what callers and workers ask about it in every call."""
 
     cdef public str kind, path
-    cdef public object component, name, timeout, function, signature
+    cdef public object component, name, shown, timeout, retention, retry, function, signature
     cdef public list keywords, _names
     cdef public bint is_read, is_cast, is_stream, is_exactly_once, _has_records
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
+
+    decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract
 
     def encode_arguments(self, tuple arguments, dict named):
         """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""
@@ -95,9 +97,11 @@ cdef class BaseMethod:
 cdef class BaseDefinition:
     """Makes the references to a component."""
 
-    cdef public object app
+    cdef public object app, name, state, extensions
     cdef public object _text_slots  # the number of slots if the keys are text, or else None
     cdef public object _app_extensions, _find_runtime  # of the app
+
+    _locate = abstract
 
     def reference(self, key, timeout, node="", worker="", idempotency_key=None):
         """Return the reference for :meth:`Component.at`."""

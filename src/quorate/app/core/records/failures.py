@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
 from quorate import errors
 from quorate.app.core.records.slots import Claim
 from quorate.app.core.records.wire import Failure
 from quorate.errors import CallFailed, Moved, QuorateError
 
-__all__ = ["ENCODING_ERRORS", "MovedTo", "decode_error", "encode_error"]
+__all__ = ["ENCODING_ERRORS", "MovedTo", "RecentCalls", "decode_error", "encode_error"]
 
 TEXT_MAX: Final = 100_000
 ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
@@ -85,3 +87,11 @@ def decode_error(failure: Failure) -> QuorateError:
         error._is_outage = error.original.type in _OUTAGE_NAMES
         error._is_prevented = error._is_outage or error.original.type in _OPERATOR_NAMES
     return error
+
+
+class RecentCalls(msgspec.Struct, omit_defaults=True):
+    """The recent calls of one component in one worker, and the error of the last one that failed."""
+
+    total: int = 0
+    failed: int = 0
+    error: str = ""

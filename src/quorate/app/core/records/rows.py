@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from quorate.app.core.records.slots import Slot
 
-__all__ = ["Address", "Commit", "Entry", "Kind"]
+__all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Address", "Commit", "Entry", "Kind"]
 
 Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed", "index"]
 """The kind of an entry; docs/internals/state.md has the formats."""
+
+SWEEP_HEAD: Final = b"head"
+SWEEP_ERASED: Final = b"erased"
+"""The names of the entries that sweep a head, and an erased key. A cleared map's sweep is named after its prefix."""
+BUNDLE: Final = b"reminders"
 
 
 class Address(msgspec.Struct, frozen=True, gc=False):

@@ -1,9 +1,7 @@
 # From the changes of a key to its commit. state/key.py explains the queue of commits.
 
 cdef enum:
-    COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
     FORMAT_2_FIELDS = 9
-    SEQUENCE_DIGITS = 16
     FULL_BATCH = 16  # an idle key hands so many merged changes to the store early, so that it writes while calls run
     CACHED_MAX = 64  # a key remembers this many of the messages and receipts that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
@@ -30,113 +28,6 @@ cdef bytes bytes_of(Head head):
         return ENCODE(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
     value, results = head.value, head.results
     return ENCODE((head.schema, value, results)) if value or results else b""
-
-
-cdef bytes message_name(bytes pair, uint64_t sequence):
-    cdef char[SEQUENCE_DIGITS] digits
-    cdef int at
-    for at in range(SEQUENCE_DIGITS):
-        digits[at] = (<const char *>b"0123456789abcdef")[(sequence >> 4 * (SEQUENCE_DIGITS - 1 - at)) & 15]
-    return pair + digits[:SEQUENCE_DIGITS]
-
-
-cpdef uint64_t sequence_of(bytes name) except? 0:
-    """Return the sequence number in the name of a message."""
-    cdef char *end = NULL
-    cdef uint64_t sequence = 0
-    if len(name) == PAIR_SIZE + SEQUENCE_DIGITS:
-        sequence = strtoull(<const char *>name + PAIR_SIZE, &end, 16)
-    if end != <const char *>name + len(name):
-        raise ValueError(f"{name!r} is not the name of a message")
-    return sequence
-
-
-cdef class BaseChanges:
-    """Writes of one key that are stored together."""
-
-    cdef public dict entries
-    cdef public dict fields  # new values for fields of the head
-    cdef public dict generations
-    cdef public list messages
-    cdef public int delivered
-    cdef public bint may_use_reserve  # whether a full store should accept the changes although they delete nothing
-    cdef public bint is_write  # whether a change of entries postpones expiry; one of the value, or a message, does
-    cdef public int64_t incarnation  # the new one, if the changes erase the key
-
-    def __cinit__(self):
-        self.entries, self.fields, self.generations, self.messages = {}, {}, {}, []
-
-    def __init__(self, /, *entries, **fields):
-        cdef Entry entry
-        self.fields = fields
-        for entry in entries:
-            self.entries[entry.kind, entry.name] = entry
-
-    def __bool__(self):
-        return bool(self.fields or self.entries or self.messages)
-
-    def add(self, Entry entry not None):
-        """Write or delete an entry."""
-        self.entries[entry.kind, entry.name] = entry
-
-    def remove_message(self, bytes name not None):
-        """Take a message out of the outbox, which must contain it."""
-        self.entries["message", name] = Entry("message", name, None)
-        self.delivered += 1
-
-    @property
-    def is_deletion(self):
-        """Whether the changes remove data, and add nothing but the records of that."""
-        return self.only_deletes()
-
-    cdef bint only_deletes(self) except -1:
-        if self.fields.get("value") or self.messages:
-            return False
-        if self.may_use_reserve:
-            return True
-        cdef Entry entry
-        cdef bint deletes = "value" in self.fields
-        for entry in self.entries.values():
-            if entry.value is not None and entry.kind in ("item", "reminder"):
-                return False
-            deletes = deletes or entry.value is None or entry.kind == "sweep"
-        return deletes
-
-    cpdef Py_ssize_t growth(self) except -1:
-        """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
-        cdef tuple results = self.fields.get("results", ())
-        last = results[len(results) - 1] if results else None
-        return len(ENCODE((self.fields.get("value"), last, self.generations, self.fields.get("indexed")))) + COUNTER_BYTES
-
-    def apply(self, address, Head head not None):
-        """Return the new head, and add the entries that follow from it."""
-        return self.new_head(address, head)
-
-    cdef Head new_head(self, object address, Head head):
-        if self.incarnation:
-            head = self._apply_erase(head)
-        if self.generations:
-            self.fields["generations"] = (head.generations or {}) | self.generations
-        if self.messages or self.delivered:
-            self.apply_messages(address, head)
-        if not self.fields:
-            return head
-        head = with_fields(head, self.fields)
-        return head if head.value or head.has_sweep else self._add_sweep(head)
-
-    cdef apply_messages(self, object address, Head head):
-        # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key
-        # with this name, whose component was removed, and would take lower ones for duplicates.
-        cdef uint64_t sequence = head.sent or (max(int(self.messages[0].sent_at * 1e6), 0) if self.messages else 0)
-        cdef StoredMessage message
-        series = self.fields.get("series", head.series)
-        for message in self.messages:
-            sequence += 1
-            name = message_name(pair_name(address, message.component, message.key, message.place, series), sequence)
-            data = ENCODE(message) if message.signature else message.encode()
-            self.entries["message", name] = Entry("message", name, data, 0.0)  # due at once, by any clock
-        self.fields["sent"] = sequence
-        self.fields["unsent"] = head.unsent + len(self.messages) - self.delivered
 
 
 @cython.final
@@ -188,7 +79,7 @@ cdef class BaseKeyState:
     cdef public int64_t failures  # of commits; whatever was read before this number last changed may be wrong
     cdef readonly int64_t submits  # while this number stays the same, what a sweep has read is still true
     cdef public list queue
-    cdef public BaseChanges transaction  # of the running idempotent call
+    cdef public Changes transaction  # of the running idempotent call
     cdef public object map_readers
     cdef public set releasing  # the pairs whose receipts a sweep is about to delete
     cdef public int64_t releases  # how many receipts and results were deleted
@@ -197,11 +88,13 @@ cdef class BaseKeyState:
     cdef public bint _in_doubt  # whether a commit with an unknown outcome may still take effect
     cdef public dict _cache  # of the messages and receipts that this object has stored
     cdef public list _loading  # set while a task loads the key: the futures of the other tasks that wait for that
-    cdef public object _preload  # the future of a load for which no task waits
+    cdef object preloading  # the future of a load for which no task waits
     cdef object store
     cdef Rows rows  # kept for a cluster store
     cdef Window window
     cdef double sent_at
+
+    load = discarded = _try_head = _add_fields = _bundle = _tell_readers = _fail = _forget_if_unused = abstract
 
     def __init__(self, slot, address, shown, Head head not None):
         self.slot, self.address, self.shown, self.committed, self.latest = slot, address, shown, head, head
@@ -210,32 +103,32 @@ cdef class BaseKeyState:
 
     cdef bint preload(self, object on_end) except -1:
         """Begin to load the key without a task, if the store allows that. Call a function when the load has ended."""
-        if not self.slot.can_preload or self._in_doubt or self._loading is not None or self._preload is not None:
+        if not self.slot.can_preload or self._in_doubt or self._loading is not None or self.preloading is not None:
             return False
         try:
             loading = self.store.load(self.address)
         except Exception:
             return False  # the invocation tries again, and reports the error
-        self._preload = loading if type(loading) is FUTURE else asyncio.ensure_future(loading)
-        self._preload.add_done_callback(on_end)
+        self.preloading = loading if type(loading) is FUTURE else asyncio.ensure_future(loading)
+        self.preloading.add_done_callback(on_end)
         self.sent_at = self.window.begin()
         return True
 
     cdef end_preload(self, object future):
-        if future is self._preload:  # otherwise a task has taken the load over
-            self._preload = None
+        if future is self.preloading:  # otherwise a task has taken the load over
+            self.preloading = None
             self.window.end(self.sent_at)
             if not future.cancelled() and future.exception() is None:
                 self._try_head(*future.result())
 
     def _take_preload(self):
         """Return the future of a load that is under way, or None. The caller has to await it."""
-        future, self._preload = self._preload, None
+        future, self.preloading = self.preloading, None
         if future is not None:
             self.window.end(self.sent_at)
         return future
 
-    def submit(self, BaseChanges changes not None, *, bint merge=False):
+    def submit(self, Changes changes not None, *, bint merge=False):
         """Queue changes of the loaded key. With ``merge``, those of the same pass of the event loop share the commit,
         unless they are many.
 
@@ -243,7 +136,7 @@ cdef class BaseKeyState:
         """
         return self.accept(changes, merge)
 
-    cdef Batch accept(self, BaseChanges changes, bint merge):
+    cdef Batch accept(self, Changes changes, bint merge):
         assert self.is_loaded, "a commit needs the version of the key"
         cdef bint was_idle = not self.queue
         cdef Batch batch

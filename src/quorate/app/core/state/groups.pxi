@@ -27,13 +27,12 @@ cdef class BaseClusterStore:
     cdef readonly object _loop
     cdef object core
 
+    _flush = abstract
+
     def __init__(self, core):
         self.core, self._loop, self._requests = core, asyncio.get_running_loop(), deque()
 
-    def _timeout(self):
-        return self.timeout()
-
-    cdef double timeout(self) except? -1:
+    cpdef double _timeout(self) except? -1:
         """Return the client's timeout, or the time that the running call has left if that is longer."""
         cdef Context context = current_context()
         cdef double usual = self.core.timeout
@@ -49,7 +48,7 @@ cdef class BaseClusterStore:
 
     cdef add(self, Commit commit, object waiter, bint has_waited):
         # A commit that has waited for the one before it is sent in the context of some other call.
-        self._requests.append((commit, self.core.timeout if has_waited else self.timeout(), waiter))
+        self._requests.append((commit, self.core.timeout if has_waited else self._timeout(), waiter))
         if self._transactions or ((self._is_busy or self._is_flush_due) and len(self._requests) < FULL_GROUP):
             self._flush_soon()
         else:  # a single commit does not wait for others, and the disks write a full group while the next one forms

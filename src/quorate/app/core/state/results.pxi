@@ -70,7 +70,7 @@ cdef object find_result(BaseStateView state, CallId call_id):
     return None if result is None else result.replay(call_id, head.incarnation)
 
 
-cdef object keep_result(BaseStateView state, BaseChanges changes, CallId call_id, object value):
+cdef object keep_result(BaseStateView state, Changes changes, CallId call_id, object value):
     """Add the result of a call to its changes. Return an awaitable if the head has no room for it."""
     cdef BaseKeyState key = state.key
     cdef double now = state.clock.now()
@@ -107,7 +107,7 @@ cdef bint has_waiting_result(BaseKeyState key, object caller) except -1:
     return results is not before.results and results[len(results) - 1].caller == caller
 
 
-cdef bint fit(BaseStateView state, BaseChanges changes, tuple results, object result) except -1:
+cdef bint fit(BaseStateView state, Changes changes, tuple results, object result) except -1:
     if len(results) > <Py_ssize_t>RESULTS_MAX:
         return False
     cdef BaseKeyState key = state.key

@@ -23,17 +23,21 @@ cdef class BaseStateView:
     cdef public object _ended  # an event for the end of the transaction
     cdef readonly object _expected  # the type that the last get() asked for
     cdef readonly Batch pending  # the last commit of this instance, until it has ended
-    cdef readonly BaseChanges _changes
+    cdef readonly Changes _changes
     cdef readonly Context _owner
-    cdef object changes_class, cls, checks, clock
+    cdef object cls, checks, clock
     cdef object decode  # for the expected type
     cdef list observers
     cdef int64_t failures
     cdef bint is_stored, is_pipelined
 
+    save = abort = mark_stale = wait_until_durable = warn_of_dropped_fields = _warn_of_misfit = _is_in_memory = abstract
+    _convert = _misfit = _cannot_encode = _check_write = _prepare_and_write = _find_stored = _keep_apart = abstract
+    _spill = abstract
+
     def __init__(self, BaseKeyState key not None, definition):
         extensions = definition.extensions
-        self.key, self.definition, self.changes_class, self.cls = key, definition, self._changes_class, definition.cls
+        self.key, self.definition, self.cls = key, definition, definition.cls
         self.checks, self.observers = extensions.checks, extensions.observers
         self.is_stored, self.is_pipelined = definition.state == "store", definition.pipeline
         self._memory, self._expected, self.clock = (), ANY, key.slot.storage.clock
@@ -42,7 +46,7 @@ cdef class BaseStateView:
 
     def _get(self, type, default, bint has_waited):
         """Return the value, or MUST_WAIT if ``prepare_read`` has to be awaited first."""
-        cdef BaseChanges changes = None
+        cdef Changes changes = None
         cdef Head head
         cdef tuple value
         if type is not self._expected:
@@ -99,7 +103,7 @@ cdef class BaseStateView:
     cdef object write(self, tuple value, bint has_waited):
         cdef BaseKeyState key = self.key
         if not self.is_stored and self._is_in_memory():
-            self.open_changes()
+            self.edit()
             self._memory = value
             return None
         if not has_waited and (
@@ -109,7 +113,7 @@ cdef class BaseStateView:
         schema = self.cls.schema
         if value and (indexer := key.slot.indexer) is not None:
             indexer.check(schema, value, key.shown)
-        cdef BaseChanges changes = self.open_changes()
+        cdef Changes changes = self.edit()
         changes.fields["schema"], changes.fields["value"] = schema, value
         return None if changes is self._changes else self.save(changes)
 
@@ -130,11 +134,8 @@ cdef class BaseStateView:
     cdef Head visible_head(self):
         return self.key.latest if self.key.queue and has_barrier() else self.key.committed
 
-    def edit(self):
+    cpdef Changes edit(self):
         """Return the changes to which a write is added. Raises the reason if the write is refused."""
-        return self.open_changes()
-
-    cdef BaseChanges open_changes(self):
         cdef Context context = current_context()
         if self.refusal is not None or self.eraser is not None or (
             context is not None and (context.refusal is not None or context.is_read)
@@ -144,12 +145,12 @@ cdef class BaseStateView:
             context.has_written = True
         if self._changes is not None and context is self._owner:
             return self._changes
-        return <BaseChanges>new_instance(BaseChanges, self.changes_class)
+        return Changes.__new__(Changes)
 
-    def _submit(self, BaseChanges changes not None):
+    def _submit(self, Changes changes not None):
         return self.submit(changes)
 
-    cdef Batch submit(self, BaseChanges changes):
+    cdef Batch submit(self, Changes changes):
         cdef Batch batch = self.key.accept(changes, self.is_pipelined)
         if batch is not self.pending:
             self.pending = batch
@@ -171,16 +172,13 @@ cdef class BaseStateView:
         """Collect the writes of an invocation until :meth:`commit` or ``abort``."""
         return self.begin_transaction(owner)
 
-    cdef BaseChanges begin_transaction(self, Context owner):
+    cdef Changes begin_transaction(self, Context owner):
         self._owner, self.failures, self.attempted_writes = owner, self.key.failures, 0
-        self._changes = self.key.transaction = <BaseChanges>new_instance(BaseChanges, self.changes_class)
+        self._changes = self.key.transaction = Changes.__new__(Changes)
         return self._changes
 
-    def commit(self):
+    cpdef commit(self):
         """Queue the changes of the transaction, and end it. If this raises, the transaction has to be aborted."""
-        self.commit_transaction()
-
-    cdef commit_transaction(self):
         if self._owner is None:
             raise AssertionError("a transaction is open")
         cdef bint has_changes = bool(self._changes)
@@ -191,12 +189,9 @@ cdef class BaseStateView:
                 raise self.key.discarded()
             self.submit(self._changes)
         self._owner.has_written = has_changes
-        self.end_transaction()
+        self._end()
 
-    def _end(self):
-        self.end_transaction()
-
-    cdef end_transaction(self):
+    cpdef _end(self):
         self._owner = self._changes = self.key.transaction = None
         if self._ended is not None:
             self._ended.set()

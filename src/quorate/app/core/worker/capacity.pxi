@@ -1,17 +1,27 @@
-# What the keys of a worker share: the time of its event loop, its threads, and its store. runtime/capacity.py explains
-# the rules, and serves those that have to wait.
+# What the keys of a worker share: the time of its event loop, its threads, and its store.
+#
+# An invocation starts only if there is room for it. Otherwise its key waits in the *line* of the method, where the call
+# can still be refused. Lines get equal parts of the loop's time, and the keys of a line take turns.
+#
+# User code gets a slice of each pass of the loop. Between two slices the worker reads its sockets, answers, and renews
+# its session, no matter how much work is waiting.
 
 cdef enum:
     SAMPLES = 32
     SAMPLES_MIN = 4
     UPDATE_SAMPLES = 256  # estimates are computed again after this many invocations,
     THREADS_MAX = 32  # the most plain `def` methods of one component that run at a time
+    PACE_STARTS = 32
+    PACE_PERIODS = 3  # the pace of a line is the best of this many, so that one slow call does not predict a long wait
 
 cdef double UPDATE_SECONDS = 0.02  # or after this time
 cdef double NEGLIGIBLE_SECONDS = 0.0002
 cdef double AHEAD_SECONDS = 0.05  # how much of the loop's future time the started invocations of one method may claim
 cdef double QUICK_SECONDS = 0.25, SLOW_SECONDS = 1.0  # of a request to the store
 
+SLICE_SECONDS = 0.01  # the time per pass of the loop during which invocations start as soon as they arrive
+SERVE_SECONDS = 0.005  # the part of a pass that the lines share
+TICK_SECONDS = 0.002  # noticing the end of a pass costs a system call, so the worker checks only after this much work
 THREADS = THREADS_MAX
 SETTLING_SAMPLES = UPDATE_SAMPLES + SAMPLES  # after this many, an estimate has forgotten all earlier ones
 WINDOW_MIN, WINDOW_MAX = 64, 4096
@@ -23,8 +33,8 @@ cdef class Durations:
 
     cdef public double busy  # how long one keeps its key busy: the lower quartile, because a queue multiplies it
     cdef public double total  # the median time from its start to its answer
-    cdef public double resumed  # how long it runs in the event loop after its first wait: the mean without the largest
-    cdef public double negligible  # a shorter invocation need not be added, because all recent ones were that short
+    cdef double resumed  # how long it runs in the event loop after its first wait: the mean without the largest
+    cdef double negligible  # a shorter invocation need not be added, because all recent ones were that short
     cdef double all_busy[SAMPLES]
     cdef double all_total[SAMPLES]
     cdef double all_resumed[SAMPLES]
@@ -97,48 +107,142 @@ cdef class Window:
 cdef class Threads:
     """The threads of one component."""
 
-    cdef public int busy
+    cdef int busy
 
 
-cdef class BaseCapacity:
-    """The slice of one pass of the event loop."""
-
-    cdef public double spent  # the seconds for which invocations have started since the last tick
-    cdef public double tick_seconds  # after this much work, the worker looks for the end of the pass
-    cdef public bint is_full  # whether the slice is used up
-
-
-cdef class BaseLine:
+@cython.final
+cdef class Line:
     """The keys that wait for the worker with an invocation of one method, and what is known about that method."""
 
-    cdef readonly BaseCapacity capacity
     cdef readonly Threads threads
     cdef readonly Durations durations
+    cdef readonly object flood
     cdef readonly object keys  # in order, with the number of invocations that wait for each
-    cdef public Window store  # set once an invocation of the method has written
-    cdef public bint is_limited  # whether a start needs more than time in the current pass
-    cdef public double pace  # the seconds between two turns while keys are waiting; 0 until that is known
-    cdef public double _free_at  # until when started invocations have claimed the loop
+    cdef readonly bint is_limited  # whether a start needs more than time in the current pass
+    cdef readonly double pace  # the seconds between two turns while keys are waiting; 0 until that is known
+    cdef Capacity capacity
+    cdef Window store  # set once an invocation of the method has written
+    cdef double free_at  # until when started invocations have claimed the loop
+    cdef int64_t calls  # that wait, of all keys
+    cdef int64_t starts
+    cdef double period_began
+    cdef object paces
 
-    def __init__(self, BaseCapacity capacity not None, Threads threads):
+    def __init__(self, Capacity capacity not None, Threads threads):
         self.capacity, self.threads, self.is_limited = capacity, threads, threads is not None
-        self.durations, self.keys = Durations(), OrderedDict()
+        self.durations, self.flood = Durations(), Flood()
+        self.keys, self.paces = OrderedDict(), deque(maxlen=PACE_PERIODS)
 
-    def has_room(self):
+    cpdef bint has_room(self) except -1:
         """Return whether the threads, the store and the loop's future time allow another start."""
-        return self.check_room()
-
-    cdef bint check_room(self) except -1:
         cdef double early
         if self.threads is not None and self.threads.busy >= THREADS_MAX:
             return False
         if self.store is not None and self.store.requests >= self.store.size:
             self.store.on_room = self.capacity.wake
             return False
-        if self._free_at and (early := self._free_at - AHEAD_SECONDS - read_clock()) > 0:
+        if self.free_at and (early := self.free_at - AHEAD_SECONDS - read_clock()) > 0:
             self.capacity.wake_after(early)
             return False
         return True
 
     cdef inline bint must_wait(self) except -1:
-        return len(self.keys) > 0 or self.capacity.is_full or (self.is_limited and not self.check_room())
+        return len(self.keys) > 0 or self.capacity.is_full or (self.is_limited and not self.has_room())
+
+    @property
+    def bottleneck(self):
+        """Why invocations wait, and what helps."""
+        if self.threads is not None and self.threads.busy >= THREADS_MAX:
+            return f"all {THREADS} threads of its component are busy; start more workers, or use `async def`"
+        if self.store is not None and 2 * self.store.requests >= self.store.size:
+            return f"the store has not answered {self.store.requests} requests of its worker yet; try again later"
+        return "its worker does not keep up; try again later, or start more workers"
+
+    def expected_wait(self, ahead):
+        """Return the seconds until the turn of an invocation that has ``ahead`` others of its key before it."""
+        return self.pace * min(self.calls, len(self.keys) * (ahead + 1))
+
+    cpdef join(self, key, calls):
+        """Add a key at the end, or update its number of waiting invocations."""
+        if not self.keys:
+            self.capacity.waiting[self] = None
+            self.capacity.wake()
+        self.calls += calls - self.keys.get(key, 0)
+        self.keys[key] = calls
+
+    def leave(self, key):
+        """Remove a key."""
+        self.calls -= self.keys.pop(key)
+
+    cdef count_turn(self, double now):
+        """Record the start of an invocation that has waited in this line."""
+        if self.starts % PACE_STARTS == 0:
+            if self.starts:
+                self.paces.append((now - self.period_began) / PACE_STARTS)
+                self.pace = min(self.paces) if len(self.paces) == PACE_PERIODS else 0.0
+            self.period_began = now
+        self.starts += 1
+
+
+@cython.final
+cdef class Capacity:
+    """The lines of one worker, and the slice of the current pass of its event loop."""
+
+    cdef public double spent  # the seconds for which invocations have started since the last tick
+    cdef double tick_seconds, wake_at
+    cdef bint is_full  # whether the slice is used up
+    cdef bint is_tick_due
+    cdef dict lines, threads
+    cdef object waiting  # the lines that are served until they are empty, in order
+    cdef object loop
+
+    def __init__(self):
+        self.loop, self.tick_seconds, self.wake_at = asyncio.get_running_loop(), TICK_SECONDS, INFINITY
+        self.lines, self.threads, self.waiting = {}, {}, OrderedDict()
+
+    def line(self, component, method, kind, *, uses_thread=False):
+        """Return the line of a method. Messages and calls have separate lines, so they keep a share under a flood."""
+        line = self.lines.get((component, method, kind))
+        if line is None:
+            threads = self.threads.setdefault(component, Threads()) if uses_thread else None
+            line = self.lines[component, method, kind] = Line(self, threads)
+        return line
+
+    cpdef wake(self):
+        """Serve the lines in the next pass."""
+        if not self.is_tick_due:
+            self.is_tick_due = True
+            self.loop.call_soon(self._tick)
+
+    cdef wake_after(self, double seconds):
+        if (at := self.loop.time() + seconds) < self.wake_at:
+            self.wake_at = at
+            self.loop.call_at(at, self._wake_up)
+
+    def _wake_up(self):
+        self.wake_at = INFINITY
+        self.wake()
+
+    def _tick(self):
+        cdef list lines = list(self.waiting)
+        cdef Line line
+        cdef double until
+        cdef bint is_unfinished = False
+        try:
+            for line in lines:
+                until = read_clock() + <double>SERVE_SECONDS / len(lines)
+                while line.keys and line.has_room():
+                    self.waiting.move_to_end(line)  # the others come first when a thread or the store has room
+                    (<BaseActivation?>next(iter(line.keys))).take_turn(line)
+                    if read_clock() >= until:
+                        is_unfinished = True
+                        break
+        finally:
+            self.spent, self.is_full, self.is_tick_due = 0.0, False, False
+        for line in list(self.waiting):
+            if not line.keys:
+                del self.waiting[line]
+                line.paces.clear()  # idle time would distort the pace
+                line.starts, line.pace = 0, 0.0
+            elif is_unfinished or line.has_room():
+                self.wake()

@@ -26,6 +26,8 @@ cdef class BaseHost:
     cdef object incoming_class, message_class
     cdef Starter starter
 
+    _message_line = _new_invocation = _hold_back = _activate_for = abstract
+
     def __init__(self, dict methods, incoming_class, message_class, Starter starter not None, poison):
         self.owned, self._methods, self.message_lines, self.starter, self.poison = {}, methods, {}, starter, poison
         self.incoming_class, self.message_class = incoming_class, message_class
@@ -95,6 +97,8 @@ cdef class BaseEndpoint:
     cdef readonly dict _calls  # the unanswered ones, by id
     cdef readonly BaseConnection _connection
     cdef readonly object _answer
+
+    _handle = _must_wait = _refuse = abstract
 
     def __init__(self, BaseHost host not None, answer, BaseConnection connection=None):
         self._host, self._answer, self._connection = host, answer, connection

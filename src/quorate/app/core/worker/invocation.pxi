@@ -8,12 +8,6 @@ class Refused(Exception):
         self.error = error
 
 
-cdef class BaseOutcomes:
-    """Counts the calls of one component."""
-
-    cdef public int64_t total
-
-
 cdef enum Stage:
     WAITING
     LOADING
@@ -54,7 +48,7 @@ cdef class BaseInvocation(Context):
     """
 
     cdef public str kind
-    cdef public BaseLine line  # where it waits for the worker
+    cdef public Line line  # where it waits for the worker
     cdef public double arrived_at, started_at
     cdef public double start_by  # it is dropped if its turn has not come by then
     cdef public double timeout  # how long its caller waits in all; 0 if it is never refused because of an estimate
@@ -66,7 +60,7 @@ cdef class BaseInvocation(Context):
     cdef public object headers
     cdef public object info  # set if the app has middleware
     cdef public object observers
-    cdef public BaseOutcomes outcomes  # where its failure is counted
+    cdef public Outcomes outcomes  # where its failure is counted
 
     # Of an incoming call.
     cdef readonly Call call
@@ -79,20 +73,22 @@ cdef class BaseInvocation(Context):
 
     cdef Stage stage
     cdef BaseActivation activation  # from its start to its end
-    cdef BaseChanges changes  # of the open transaction
+    cdef Changes changes  # of the open transaction
     cdef object result, error
     cdef bint sees_pending, was_interrupted, had_written
     cdef int64_t failures  # of the key's commits, at the start
     cdef double resumed_at  # when its task last resumed it
     cdef double resumed_seconds, claimed_seconds  # how long it has run in such steps, and how long it was expected to
 
+    _arguments = _start_method = _run_middleware = _answer_error = abstract
+
     def __init__(self, str kind, name, limit, double start_by=INFINITY):
         self.kind, self.name, self.limit, self.start_by, self.chain = kind, name, limit, start_by, ()
 
-    def _accept(self, Call call not None, BaseMethod method not None, BaseLine line not None, send, double arrived_at):
+    def _accept(self, Call call not None, BaseMethod method not None, Line line not None, send, double arrived_at):
         self.accept(call, method, line, send, arrived_at)
 
-    cdef accept(self, Call call, BaseMethod method, BaseLine line, object send, double arrived_at):
+    cdef accept(self, Call call, BaseMethod method, Line line, object send, double arrived_at):
         """Become the invocation of an incoming call."""
         self.call, self.method, self.line, self.send, self.arrived_at = call, method, line, send, arrived_at
         self.kind, self.name, self.limit, self.is_read = method.kind, method.name, method.timeout, method.is_read
@@ -148,7 +144,7 @@ cdef class BaseInvocation(Context):
             if (waiting := self._record(state, self.changes, data)) is not None:
                 return self.wait(waiting)
         if self.stage == RECORDING:
-            state.commit_transaction()
+            state.commit()
             self.changes = None
         elif self.stage == CLEANING_UP:
             return self.leave()
@@ -233,7 +229,7 @@ cdef class BaseInvocation(Context):
             self.conclude(result, error)
         else:
             self.conclude(None, failure if self.had_written else activation.state.key.discarded())
-        activation.wake_up()
+        activation.wake()
 
     # The answer
 
@@ -291,7 +287,7 @@ cdef class BaseInvocation(Context):
             raise Refused(error) from None
         return data
 
-    cpdef object _record(self, BaseStateView state, BaseChanges changes, result):
+    cpdef object _record(self, BaseStateView state, Changes changes, result):
         """Add to the changes what a later attempt needs to find. May wait."""
         # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
         if self.id is not None and (changes or self.has_called or not self.id.number or "/" in self.id.caller):

@@ -23,7 +23,9 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef readonly object _poison
     cdef int64_t releases  # of the key, when the receipt was read
 
-    cdef accept_message(self, Call call, BaseMethod method, BaseLine line, object send, double arrived_at, poison):
+    _check_receipt = _skip = _add_sweep = _end_trial = _before_answer = abstract
+
+    cdef accept_message(self, Call call, BaseMethod method, Line line, object send, double arrived_at, poison):
         self.accept(call, method, line, send, arrived_at)
         self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
         self.limit = method.timeout or MESSAGE_LIMIT_SECONDS
@@ -51,11 +53,11 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cpdef object _encode(self, result):
         return SKIPPED if self._is_skipped else HANDLED
 
-    cpdef object _record(self, BaseStateView state, BaseChanges changes, result):
+    cpdef object _record(self, BaseStateView state, Changes changes, result):
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
         self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch, 0)
 
-    cpdef _add_receipt(self, BaseKeyState key, BaseChanges changes, sequence, is_skipped, epoch, suspect):
+    cpdef _add_receipt(self, BaseKeyState key, Changes changes, sequence, is_skipped, epoch, suspect):
         """Add a receipt to changes that are submitted at once, and keep a sweep that is under way from deleting it."""
         sender = self.extra.sender or self._last.sender
         if key.releasing:

@@ -7,14 +7,14 @@ cdef enum:
     QUEUE_SIZE_MAX = 1000
     BATCHES_MAX = 3  # a pipelined key starts nothing while it has this many: one in flight, a full one, and the next
 
-cdef double FLOOD_PART = 0.2  # during a flood, a call may wait for this part of its time
+cdef double FLOOD_PART = FLOOD_SHARE
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
 cdef double MESSAGE_CREDIT_SECONDS = 0.1  # and may save up this much
 cdef double PRELOAD_SECONDS = 0.02  # after this wait for its head, a call starts, so that its deadline is watched
 cdef double PRELOAD_TIMEOUT_MIN = 0.5  # a call with less time starts at once, or it might not start at all
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
-QUEUE_MAX, COMMITS_MAX, FLOOD_SHARE = QUEUE_SIZE_MAX, BATCHES_MAX, FLOOD_PART
+QUEUE_MAX, COMMITS_MAX = QUEUE_SIZE_MAX, BATCHES_MAX
 MESSAGE_WAIT_SECONDS = 1.0  # after this wait, a message that is owed its share overtakes earlier calls
 
 
@@ -27,7 +27,7 @@ cdef class BaseActivation:
     cdef public double used_at
     cdef public list waiting  # there are many instances, and an empty list is smaller than a deque
     cdef public list messages  # those that wait, or None; calls overtake them once they have had their share
-    cdef public BaseLine _line  # in which this key waits for the worker
+    cdef public Line _line  # in which this key waits for the worker
     cdef public double _queued_seconds  # how long the waiting invocations are expected to keep the key busy
     cdef public double _review_at  # when a timer checks them next
     cdef public object _idle  # an event for the next time that something ends
@@ -46,6 +46,9 @@ cdef class BaseActivation:
     cdef Deadlines deadlines
     cdef list middleware
     cdef dict used
+
+    _admit = _note_chain = _is_awaited_by_thread = _join_line = _leave_line = _check_turn = _describe = abstract
+    _time_out = _explain = abstract
 
     def __init__(self, environment, component, BaseStateView state not None):
         self.environment, self.component, self.state = environment, component, state
@@ -68,7 +71,7 @@ cdef class BaseActivation:
         """With ``eager`` the invocation may start at once, so no task may be running."""
         if self.used is not None:
             self.used[self] = None
-        cdef BaseLine line = invocation.line
+        cdef Line line = invocation.line
         cdef bint is_prompt = (
             self.is_open
             and not (self._running or self.waiting or self.messages or invocation.is_late or line.must_wait())
@@ -100,7 +103,7 @@ cdef class BaseActivation:
         if self._line is not None:
             self._line.join(self, len(self.waiting))
         elif len(queue) == 1:
-            self.wake_up()
+            self.wake()
 
     cdef preload(self):
         """Let the invocations wait for the head of the key, because one that starts without it needs a task."""
@@ -117,11 +120,8 @@ cdef class BaseActivation:
         self.is_preloading = False
         self._start_waiting()
 
-    def wake(self):
+    cpdef wake(self):
         """Go on with whatever has waited for the key."""
-        self.wake_up()
-
-    cdef wake_up(self):
         if (self.waiting or self.messages) and self.is_open and not self.is_preloading:
             self.loop.call_soon(self._start_waiting)
         if self._idle is not None:
@@ -131,33 +131,30 @@ cdef class BaseActivation:
         cdef list queue
         cdef BaseInvocation invocation
         # The slice ends this loop, also for a key that keeps casting to itself.
-        while self._line is None and (queue := self.next_queue()) is not None:
+        while self._line is None and (queue := self._next_queue()) is not None:
             invocation = queue[0]
             if invocation.line.must_wait() and not self._is_awaited_by_thread(invocation.line):
                 self._join_line(invocation)
             elif self.pop(queue):
                 self.start(invocation)
 
-    def take_turn(self, BaseLine line not None):
+    cdef take_turn(self, Line line):
         """Start the invocation for which this key has waited in a line."""
-        cdef list queue = self.next_queue()
+        cdef list queue = self._next_queue()
         cdef BaseInvocation invocation = None if queue is None else queue[0]
         cdef bint may_start = invocation is not None and invocation.line is line and self.pop(queue)
         self._leave_line()
         if may_start:
             line.count_turn(read_clock())
             self.start(invocation)
-        if (queue := self.next_queue()) is not None:
+        if (queue := self._next_queue()) is not None:
             invocation = queue[0]
             if self._is_awaited_by_thread(invocation.line):
-                self.wake_up()
+                self.wake()
             else:
                 self._join_line(invocation)
 
-    def _next_queue(self):
-        return self.next_queue()
-
-    cdef list next_queue(self):
+    cpdef list _next_queue(self):
         """Return the queue whose first invocation is next, if the key is ready for it."""
         cdef list queue = self.waiting
         cdef double overtakes_at
@@ -199,20 +196,21 @@ cdef class BaseActivation:
     # Running
 
     cdef start(self, BaseInvocation invocation):
-        cdef BaseLine line = invocation.line
-        cdef BaseCapacity capacity = line.capacity
+        cdef Line line = invocation.line
+        cdef Capacity capacity = line.capacity
         if line.threads is not None:
             line.threads.busy += 1
         invocation.started_at, invocation.activation = read_clock(), self
         task = invocation.task = self.starter.start(invocation)
         capacity.spent += invocation.busy_seconds if task is None else read_clock() - invocation.started_at
         if capacity.spent > capacity.tick_seconds:
-            capacity.check_slice()
+            capacity.is_full = capacity.spent > SLICE_SECONDS
+            capacity.wake()
         if task is not None and invocation.deadline is not None:
             self.deadlines.add(invocation.deadline, self._time_out, invocation)
             if line.durations.resumed > RESUMED_SECONDS_MIN:  # reserve the time that it will need in the loop
                 invocation.claimed_seconds = min(line.durations.resumed, self._longest or INFINITY)
-                line._free_at = max(line._free_at, invocation.started_at) + invocation.claimed_seconds
+                line.free_at = max(line.free_at, invocation.started_at) + invocation.claimed_seconds
                 line.is_limited = True
 
     cdef release(self, BaseInvocation invocation):
@@ -226,7 +224,7 @@ cdef class BaseActivation:
         else:
             self._running.remove(invocation)
         cdef double now = read_clock()
-        cdef BaseLine line = invocation.line
+        cdef Line line = invocation.line
         invocation.busy_seconds = now - invocation.started_at
         if invocation.kind != "timer":  # a timer does not keep an idle key active
             self.used_at = now
@@ -238,17 +236,17 @@ cdef class BaseActivation:
             return
         invocation.resumed_seconds += now - invocation.resumed_at
         if invocation.claimed_seconds > invocation.resumed_seconds:  # give back what it has not needed
-            line._free_at -= invocation.claimed_seconds - invocation.resumed_seconds
+            line.free_at -= invocation.claimed_seconds - invocation.resumed_seconds
             if line.keys:
                 line.capacity.wake()
         invocation.task = None
         self.deadlines.remove(invocation)
-        self.wake_up()
+        self.wake()
 
     cdef measure(self, BaseInvocation invocation, double busy, double total):
         if invocation.kind == "hook":
             return
-        cdef BaseLine line = invocation.line
+        cdef Line line = invocation.line
         line.durations.add(busy, total, invocation.resumed_seconds, invocation.started_at + total)
         self._longest = total if total > self._longest else 0.9 * self._longest + 0.1 * total
         if invocation.has_written and line.store is None and self.state.is_stored:

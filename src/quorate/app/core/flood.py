@@ -6,11 +6,12 @@ was refused by mistake is lost.
 
 from __future__ import annotations
 
-from typing import final
+from typing import Final, final
 
-from quorate.app.core._core import FLOOD_SHARE
+__all__ = ["FLOOD_SHARE", "Flood"]
 
-__all__ = ["Flood"]
+FLOOD_SHARE: Final = 0.2
+"""During a flood, a call may wait for this part of its time."""
 
 
 @final
