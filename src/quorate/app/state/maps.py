@@ -13,9 +13,9 @@ from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.model.state import StateMap
-from quorate.app.state.changes import Changes, Entries
+from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState, MapReader
-from quorate.app.state.store import Entry, scan_back
+from quorate.app.state.store import Entry, Kind, scan_back
 from quorate.app.values.annotations import name_of
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
@@ -185,9 +185,9 @@ class StoredMap(StateMap[T]):
             start, end = (start, low) if reverse else (high, end)
             size = PAGE_ITEMS
 
-    def _unsaved(self) -> Entries:
+    def _unsaved(self) -> dict[tuple[Kind, bytes], Entry]:
         """Return the entries that the current context sees and the store may not have yet."""
-        entries: Entries = {}
+        entries: dict[tuple[Kind, bytes], Entry] = {}
         for batch in self._view.key.queue if self._view.sees_pending() else ():
             entries.update(batch.entries)
         changes = self._view.transaction()

@@ -190,7 +190,7 @@ cdef class Outgoing(Awaitable):
         if self.stage == ENCODING:
             self.call = Call(
                 0, method.path, reference.key, reference.slot, 0, reference.timeout,
-                method.pack(self.arguments, self.named), (), None, None, 0.0, 0, method.signature,
+                method.encode_arguments(self.arguments, self.named), (), None, None, 0.0, 0, method.signature,
             )
             if self.caller._injectors or get_value(HEADERS):
                 self.call.extra = Extra(self.caller._extensions.outgoing_headers())

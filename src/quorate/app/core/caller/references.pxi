@@ -1,12 +1,10 @@
 # From Cart.at("anna").add(item) to the bytes of a key, its slot, and the encoded arguments.
 
-cdef enum:
-    KEY_SIZE_MAX = 1024
+cpdef enum:
+    KEY_BYTES_MAX = 1024
 
-cdef Py_ssize_t ARGUMENTS_SIZE_MAX = VALUE_BYTES_MAX + 32_768  # the largest value and some more
+ARGUMENTS_BYTES_MAX = VALUE_BYTES_MAX + 32_768  # the largest value and some more
 cdef double FOREVER = FOREVER_SECONDS
-
-KEY_BYTES_MAX, ARGUMENTS_BYTES_MAX = KEY_SIZE_MAX, ARGUMENTS_SIZE_MAX
 
 
 cdef extern from "<pthread.h>":
@@ -58,11 +56,8 @@ cdef class BaseMethod:
 
     decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract
 
-    def encode_arguments(self, tuple arguments, dict named):
+    cpdef bytes encode_arguments(self, tuple arguments, dict named):
         """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""
-        return self.pack(arguments, named)
-
-    cdef bytes pack(self, tuple arguments, dict named):
         cdef bytes data
         if named or len(arguments) != len(self._names):
             arguments = self._bind(arguments, named)
@@ -70,13 +65,13 @@ cdef class BaseMethod:
             data = self._encode_arguments(arguments)
         except ENCODING_ERRORS as error:
             raise self._cannot_encode(error) from None
-        if len(data) > ARGUMENTS_SIZE_MAX:
+        if len(data) > <Py_ssize_t>ARGUMENTS_BYTES_MAX:
             raise self._too_long(len(data))
         return data
 
     cpdef bytes encode_message(self, tuple arguments, dict named):
         """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
-        cdef bytes data = self.pack(arguments, named)
+        cdef bytes data = self.encode_arguments(arguments, named)
         try:
             decoded = self._decode_exact(data)
         except msgspec.DecodeError:
@@ -106,7 +101,7 @@ cdef class BaseDefinition:
     def reference(self, key, timeout, node="", worker="", idempotency_key=None):
         """Return the reference for :meth:`Component.at`."""
         is_usual = self._text_slots is not None and type(key) is str and idempotency_key is None
-        if is_usual and not node and not worker and PyUnicode_IS_ASCII(key) and len(<str>key) <= KEY_SIZE_MAX:
+        if is_usual and not node and not worker and PyUnicode_IS_ASCII(key) and len(<str>key) <= KEY_BYTES_MAX:
             data = (<str>key).encode()
             slot = slot_of(data, self._text_slots)
         else:

@@ -71,9 +71,6 @@ cdef class Changes:
     @property
     def is_deletion(self):
         """Whether the changes remove data, and add nothing but the records of that."""
-        return self.only_deletes()
-
-    cdef bint only_deletes(self) except -1:
         if self.fields.get("value") or self.messages:
             return False
         if self.may_use_reserve:
@@ -94,9 +91,6 @@ cdef class Changes:
 
     def apply(self, address, Head head not None):
         """Return the new head, and add the entries that follow from it."""
-        return self.new_head(address, head)
-
-    cdef Head new_head(self, object address, Head head):
         if self.incarnation:
             head = self.apply_erase(head)
         if self.generations:

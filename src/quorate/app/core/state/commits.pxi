@@ -14,12 +14,9 @@ class TooLarge(LimitExceeded):
     """A commit that would not fit into an empty store either."""
 
 
-def encode_head(Head head not None):
+@cython.nonecheck(True)
+cpdef bytes encode_head(Head head):
     """Return the bytes of a head; empty if nothing has to be stored. See ``core/records/head.py``."""
-    return bytes_of(head)
-
-
-cdef bytes bytes_of(Head head):
     if head.incarnation or head.series or head.written_by or head.indexed:
         return b"\x03" + ENCODE(head)
     if head.sent or head.generations or head.spilled_until:
@@ -150,13 +147,13 @@ cdef class BaseKeyState:
             self._add_fields(changes)
         if slot.indexer is not None and "value" in changes.fields:
             slot.indexer.update(self.latest, changes, self.shown)
-        cdef Head head = changes.new_head(self.address, self.latest)
+        cdef Head head = changes.apply(self.address, self.latest)
         if changes.entries and len(changes.entries) > <double>self.store.entries_max:
             batch = self._bundle(head, changes)
         else:
             if not was_idle and self.last_batch().is_open:
                 growth = changes.growth()
-            batch = self.enqueue(head, changes.entries, changes.only_deletes(), growth)
+            batch = self.enqueue(head, changes.entries, changes.is_deletion, growth)
         if was_idle and merge:
             asyncio.get_running_loop().call_soon(self._send)
         elif was_idle or (batch.merged >= FULL_BATCH and batch is self.queue[0]):
@@ -183,7 +180,7 @@ cdef class BaseKeyState:
             if batch is not None and growth >= 0 and batch.size + size + self.size + growth <= size_max:
                 self.size += growth
             else:
-                data = bytes_of(head)
+                data = encode_head(head)
                 self.size = len(data)
             self.latest = head
         if (
@@ -215,7 +212,7 @@ cdef class BaseKeyState:
         assert not batch.is_sent, "a key has one commit in flight"
         batch.is_open, batch.is_sent = False, True
         if batch.writes_head and batch.data is None:
-            batch.data = bytes_of(batch.head)
+            batch.data = encode_head(batch.head)
         entries = [entry for entry in batch.entries.values()]
         commit = Commit(self.address, self.slot.epoch, self._version, batch.data, entries, batch.is_deletion)
         self.sent_at = self.window.begin()
@@ -235,14 +232,11 @@ cdef class BaseKeyState:
         try:
             version = future.result()
         except (Exception, asyncio.CancelledError) as error:
-            self.receive(None, error)
+            self._end_commit(None, error)
         else:
-            self.receive(version, None)
+            self._end_commit(version, None)
 
-    def _receive_error(self, error):
-        self.receive(None, error)
-
-    cdef receive(self, object version, object error):
+    cpdef _end_commit(self, object version, object error):
         """The commit in flight has ended."""
         cdef Batch batch = self.queue.pop(0)
         self.window.end(self.sent_at, True)

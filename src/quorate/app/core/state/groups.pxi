@@ -2,10 +2,10 @@
 
 cdef object COMPARE = commands.compare, DO_PUT = commands.do_put, DO_DELETE = commands.do_delete
 
-cdef enum:
-    FULL_GROUP = 32  # so many commits are worth a transaction of their own
+cpdef enum:
+    FULL_COMMITS = 32  # so many commits are worth a transaction of their own
 
-FULL_COMMITS, GROUP_BYTES_MAX = FULL_GROUP, 128 * 1024
+GROUP_BYTES_MAX = 128 * 1024
 
 
 @cython.final
@@ -49,7 +49,7 @@ cdef class BaseClusterStore:
     cdef add(self, Commit commit, object waiter, bint has_waited):
         # A commit that has waited for the one before it is sent in the context of some other call.
         self._requests.append((commit, self.core.timeout if has_waited else self._timeout(), waiter))
-        if self._transactions or ((self._is_busy or self._is_flush_due) and len(self._requests) < FULL_GROUP):
+        if self._transactions or ((self._is_busy or self._is_flush_due) and len(self._requests) < FULL_COMMITS):
             self._flush_soon()
         else:  # a single commit does not wait for others, and the disks write a full group while the next one forms
             self._flush()
@@ -119,7 +119,7 @@ cdef class BaseClusterStore:
             version = commit.version if commit.head is None else revision if commit.head else 0
             try:
                 if isinstance(waiter, BaseKeyState):
-                    (<BaseKeyState>waiter).receive(version, None)
+                    (<BaseKeyState>waiter)._end_commit(version, None)
                 elif not waiter.done():
                     waiter.set_result(version)
             except Exception as error:  # the other keys must still learn of their commits
@@ -128,6 +128,6 @@ cdef class BaseClusterStore:
     def _refuse(self, request, error):
         waiter = request[2]
         if isinstance(waiter, BaseKeyState):
-            self._loop.call_soon(waiter._receive_error, error)  # so that an error of one key does not stop the others
+            self._loop.call_soon(waiter._end_commit, None, error)  # so that one key's error does not stop the others
         elif not waiter.done():
             waiter.set_exception(error)

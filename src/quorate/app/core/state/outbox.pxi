@@ -4,10 +4,9 @@ cdef enum:
     ID_BYTES = 12
     BATCH_BYTES = 1 << 20
 
-cdef double ANSWER_WAIT_SECONDS = 30.0  # how long an attempt waits for its answer beyond the time limit of the method
-cdef list unused_ids = []  # many are drawn at a time, because each draw is a system call
+WAIT_SECONDS = 30.0  # how long an attempt waits for its answer beyond the time limit of the method
 
-WAIT_SECONDS = ANSWER_WAIT_SECONDS
+cdef list unused_ids = []  # many are drawn at a time, because each draw is a system call
 os.register_at_fork(after_in_child=unused_ids.clear)
 
 
@@ -69,7 +68,7 @@ def calls_of_messages(
         extra = Extra(message.headers, method.retention, b"", entry.name, skip, after, 0, (), False, b"", sender)
         if <double>message.sent_at <= inherited_until:
             inherited.append(extra)
-        seconds = <double>(method.timeout or MESSAGE_LIMIT_SECONDS) + ANSWER_WAIT_SECONDS
+        seconds = <double>(method.timeout or MESSAGE_SECONDS) + <double>WAIT_SECONDS
         calls.append(Call(
             0, method.path, message.key, slot, 0, seconds, message.arguments, (), (message.id, 0, 0), extra, 0.0, 0,
             message.signature,

@@ -1,25 +1,19 @@
 # The results of idempotent calls in a head. state/results.py has those that live in entries.
 
-
-cdef enum:
-    OVERHEAD_SIZE = 128  # at least that of a result, or of a head, without its value
+cpdef enum:
+    OVERHEAD_BYTES = 128  # at least that of a result, or of a head, without its value
 
 KEPT_SECONDS = 60.0  # how long a result outlives the last moment at which its call may come, because clocks differ
-
-OVERHEAD_BYTES = OVERHEAD_SIZE
 RESULTS_MAX = 2000  # in one head
 
 
-def find_in_head(Head head not None, CallId call_id not None):
+@cython.nonecheck(True)
+cpdef Result find_in_head(Head head, CallId call_id):
     """Return the result of a call that has been done before, or None.
 
     Raises Rejected for a late copy of a call whose result may have been dropped, such as the nested call of a worker
     that was paused while another one repeated the outer call.
     """
-    return search_head(head, call_id)
-
-
-cdef Result search_head(Head head, CallId call_id):
     cdef int64_t number = call_id.number, other
     cdef bint is_late = False
     cdef Result result
@@ -66,7 +60,7 @@ cdef object find_result(BaseStateView state, CallId call_id):
     cdef Head head = state.key.latest
     if not call_id.number or head.spilled_until:
         return state._find_stored(call_id)
-    result = search_head(head, call_id)
+    result = find_in_head(head, call_id)
     return None if result is None else result.replay(call_id, head.incarnation)
 
 
@@ -85,7 +79,7 @@ cdef object keep_result(BaseStateView state, Changes changes, CallId call_id, ob
     if not number:
         return state._keep_apart(changes, result)
     # A hot key has a result for each waiting call. Of a caller's calls in a row, only the first drops old ones.
-    if key.queue and len(value) <= OVERHEAD_SIZE and has_waiting_result(key, caller):
+    if key.queue and len(value) <= OVERHEAD_BYTES and has_waiting_result(key, caller):
         results = <tuple?>head.results + (result,)
         if fit(state, changes, results, value):
             changes.fields["results"] = results
@@ -114,6 +108,6 @@ cdef bint fit(BaseStateView state, Changes changes, tuple results, object result
     cdef Head head = key.latest
     cdef tuple value = changes.fields.get("value", head.value)
     cdef double room = <double>key.store.value_max - (len(value[0]) if value else 0)
-    if room < 0 or key.size + len(result) + 2 * OVERHEAD_SIZE <= room:
+    if room < 0 or key.size + len(result) + 2 * OVERHEAD_BYTES <= room:
         return True  # a value that is too large by itself is for the store to judge
-    return len(ENCODE((results, head.generations, changes.generations, head.indexed))) + OVERHEAD_SIZE <= room
+    return len(ENCODE((results, head.generations, changes.generations, head.indexed))) + OVERHEAD_BYTES <= room

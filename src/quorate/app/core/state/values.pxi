@@ -2,9 +2,8 @@
 
 cdef object ANY = typing.Any
 cdef frozenset PLAIN_TYPES = frozenset({str, int, float, bool, bytes})  # these always read back as they are
-cdef object NOT_READY = object()
 
-MUST_WAIT = NOT_READY
+MUST_WAIT = object()
 
 
 cdef class BaseStateView:
@@ -57,9 +56,9 @@ cdef class BaseStateView:
             if self._changes is not None and get_value(CURRENT) is self._owner:
                 changes = self._changes
             elif not has_waited and (self._changes or self.pending is not None):
-                return NOT_READY
+                return MUST_WAIT
             if not (self.key.is_loaded or has_waited):
-                return NOT_READY
+                return MUST_WAIT
             if changes is not None and "value" in changes.fields:
                 schema, value = changes.fields["schema"], changes.fields["value"]
             else:
@@ -94,13 +93,10 @@ cdef class BaseStateView:
         read_as, self._read_as = self._read_as, False
         if read_as and self.key.is_loaded and (stored := self.visible_head().value):
             self.warn_of_dropped_fields(stored[0], read_as, data)
-        return self.write((RAW(data),), False)
+        return self._write((RAW(data),), False)
 
-    def _write(self, tuple value not None, bint has_waited):
+    cpdef object _write(self, tuple value, bint has_waited):
         """Write a tuple of the encoded value, or delete the value. Return an awaitable if that has to wait."""
-        return self.write(value, has_waited)
-
-    cdef object write(self, tuple value, bint has_waited):
         cdef BaseKeyState key = self.key
         if not self.is_stored and self._is_in_memory():
             self.edit()
@@ -123,16 +119,17 @@ cdef class BaseStateView:
         """Return the changes of the open transaction, if the current context belongs to it."""
         return self._changes if get_value(CURRENT) is self._owner else None
 
-    def sees_pending(self):
+    cpdef bint sees_pending(self) except -1:
         """Return whether the current context reads pending commits. If so, all that it reveals waits for them."""
-        return has_barrier()
+        cdef Context context = current_context()
+        return context is not None and context.barrier is not None
 
     def head(self):
         """Return the head that the current context reads."""
         return self.visible_head()
 
     cdef Head visible_head(self):
-        return self.key.latest if self.key.queue and has_barrier() else self.key.committed
+        return self.key.latest if self.key.queue and self.sees_pending() else self.key.committed
 
     cpdef Changes edit(self):
         """Return the changes to which a write is added. Raises the reason if the write is refused."""
@@ -168,11 +165,8 @@ cdef class BaseStateView:
 
     # Transactions
 
-    def begin(self, Context owner not None):
+    cpdef Changes begin(self, Context owner):
         """Collect the writes of an invocation until :meth:`commit` or ``abort``."""
-        return self.begin_transaction(owner)
-
-    cdef Changes begin_transaction(self, Context owner):
         self._owner, self.failures, self.attempted_writes = owner, self.key.failures, 0
         self._changes = self.key.transaction = Changes.__new__(Changes)
         return self._changes
@@ -196,8 +190,3 @@ cdef class BaseStateView:
         if self._ended is not None:
             self._ended.set()
             self._ended = None
-
-
-cdef inline bint has_barrier() except -1:
-    cdef Context context = current_context()
-    return context is not None and context.barrier is not None

@@ -196,7 +196,7 @@ cdef class Capacity:
     cdef object waiting  # the lines that are served until they are empty, in order
     cdef object loop
 
-    def __init__(self):
+    def __cinit__(self):
         self.loop, self.tick_seconds, self.wake_at = asyncio.get_running_loop(), TICK_SECONDS, INFINITY
         self.lines, self.threads, self.waiting = {}, {}, OrderedDict()
 

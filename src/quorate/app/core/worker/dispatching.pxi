@@ -113,38 +113,35 @@ cdef class BaseEndpoint:
 
     def _receive(self, list messages, double now, double offset):
         """Handle messages from the connection. ``offset`` is this clock minus the caller's; return its new value."""
-        self._host.starter.begin_series()
-        try:
-            return self.receive_all(messages, now, offset)
-        finally:
-            self._host.starter.end_series()
-
-    cdef double receive_all(self, list messages, double now, double offset) except? -1:
         cdef double late_before = now - <double>LATE_SECONDS, sent_at, arrived_at
         cdef Call call
         cdef bint is_cast
         answered = self._answered
-        for message in messages:
-            call = <Call>message if type(message) is Call else None
-            is_cast = call is not None and call.id == 0
-            if self._held or self._connection.is_congested or (is_cast and self._must_wait(call)):
-                if not self._held:
-                    self._connection.set_reading(False)
-                self._held.append(message)
-                continue
-            try:
-                if call is None:
-                    self._handle(message)
+        self._host.starter.begin_series()
+        try:
+            for message in messages:
+                call = <Call>message if type(message) is Call else None
+                is_cast = call is not None and call.id == 0
+                if self._held or self._connection.is_congested or (is_cast and self._must_wait(call)):
+                    if not self._held:
+                        self._connection.set_reading(False)
+                    self._held.append(message)
                     continue
-                sent_at = call.sent_at
-                arrived_at = sent_at + offset
-                if not sent_at:
-                    arrived_at = now
-                elif arrived_at >= now:
-                    arrived_at, offset = now, now - sent_at
-                self.dispatch(call, answered, arrived_at, True, arrived_at < late_before)
-            except QuorateError as error:
-                self._refuse(message, error)
+                try:
+                    if call is None:
+                        self._handle(message)
+                        continue
+                    sent_at = call.sent_at
+                    arrived_at = sent_at + offset
+                    if not sent_at:
+                        arrived_at = now
+                    elif arrived_at >= now:
+                        arrived_at, offset = now, now - sent_at
+                    self.dispatch(call, answered, arrived_at, True, arrived_at < late_before)
+                except QuorateError as error:
+                    self._refuse(message, error)
+        finally:
+            self._host.starter.end_series()
         return offset
 
     cdef dispatch(self, Call call, object answered, double arrived_at, bint eager, bint is_late):

@@ -136,7 +136,7 @@ cdef class BaseInvocation(Context):
             if value is not None and type(value) is not RAW:
                 return self.wait(value)
         if self.stage == LOOKING_UP and value is None:
-            self.stage, self.changes = RUNNING, state.begin_transaction(self)
+            self.stage, self.changes = RUNNING, state.begin(self)
             return self.wait(self._run_method(activation.component, state))
         if self.stage == RUNNING and self.changes is not None:
             data = self._encode(value)
@@ -233,15 +233,12 @@ cdef class BaseInvocation(Context):
 
     # The answer
 
-    def end(self, result=None, error=None):
-        """Answer, unless that has been done. Raises if the result cannot be encoded."""
-        self.conclude(result, error)
-
     def fail(self, error):
         """Answer with an error, unless the invocation has been answered."""
         self.conclude(None, error)
 
     cdef conclude(self, object result, object error):
+        """Answer, unless that has been done. Raises if the result cannot be encoded."""
         if self.is_answered:
             return
         self.answer(result, error)
@@ -287,13 +284,13 @@ cdef class BaseInvocation(Context):
             raise Refused(error) from None
         return data
 
-    cpdef object _record(self, BaseStateView state, Changes changes, result):
+    cdef object _record(self, BaseStateView state, Changes changes, result):
         """Add to the changes what a later attempt needs to find. May wait."""
         # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
         if self.id is not None and (changes or self.has_called or not self.id.number or "/" in self.id.caller):
             return keep_result(state, changes, self.id, self.result)
 
-    cpdef object _clean_up(self, state, bint has_failed):
+    cdef object _clean_up(self, state, bint has_failed):
         """Do what is left before the key is free. May wait."""
 
     cpdef object seal(self, result):

@@ -4,11 +4,9 @@ cdef object DECODE_RECEIPT = msgspec.msgpack.Decoder(Receipt).decode
 cdef Receipt NO_RECEIPT = Receipt(0)
 cdef bytes HANDLED = ENCODE(False), SKIPPED = ENCODE(True)
 
-cdef double MESSAGE_LIMIT_SECONDS = 30.0  # of a message whose method has none
+MESSAGE_SECONDS = 30.0  # of a message whose method has none
 # A message starts only while its sender waits this much longer than it may run, or a timeout would not be counted.
-cdef double ANSWER_MARGIN_SECONDS = 2.0
-
-MESSAGE_SECONDS, ANSWER_SECONDS = MESSAGE_LIMIT_SECONDS, ANSWER_MARGIN_SECONDS
+ANSWER_SECONDS = 2.0
 
 
 cdef class BaseIncomingMessage(BaseInvocation):
@@ -28,9 +26,9 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef accept_message(self, Call call, BaseMethod method, Line line, object send, double arrived_at, poison):
         self.accept(call, method, line, send, arrived_at)
         self.kind, self.timeout, self.id.is_for_message = "message", 0.0, True
-        self.limit = method.timeout or MESSAGE_LIMIT_SECONDS
+        self.limit = method.timeout or MESSAGE_SECONDS
         cdef double seconds = call.seconds
-        self.start_by = arrived_at + max(seconds - <double>self.limit - ANSWER_MARGIN_SECONDS, seconds / 10)
+        self.start_by = arrived_at + max(seconds - <double>self.limit - <double>ANSWER_SECONDS, seconds / 10)
         cdef bytes name = self.extra.message
         self._pair, self._sequence = name[:PAIR_SIZE], sequence_of(name)
         self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
@@ -53,7 +51,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cpdef object _encode(self, result):
         return SKIPPED if self._is_skipped else HANDLED
 
-    cpdef object _record(self, BaseStateView state, Changes changes, result):
+    cdef object _record(self, BaseStateView state, Changes changes, result):
         epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
         self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch, 0)
 
@@ -68,7 +66,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
         if sender is not None and (self._last.sender is None or key.releases != self.releases):
             self._add_sweep(key, changes)
 
-    cpdef object _clean_up(self, state, bint has_failed):
+    cdef object _clean_up(self, state, bint has_failed):
         return self._end_trial(state.key, has_failed) if self._is_alone else None
 
     cpdef answer(self, result, error):

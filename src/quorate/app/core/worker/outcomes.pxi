@@ -17,7 +17,7 @@ cdef class Outcomes:
     cdef object error
     cdef object marks  # earlier values of `total` and `failed`, with their times
 
-    def __init__(self):
+    def __cinit__(self):
         self.error, self.marks = "", deque([(read_clock(), 0, 0)])
 
     cpdef add_error(self, error):

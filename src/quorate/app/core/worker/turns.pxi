@@ -3,9 +3,9 @@
 # Invocations start in the order of their arrival. A call runs alone, reads run beside reads, and streams beside
 # anything. runtime/mailbox.py decides which of those that wait are refused.
 
-cdef enum:
-    QUEUE_SIZE_MAX = 1000
-    BATCHES_MAX = 3  # a pipelined key starts nothing while it has this many: one in flight, a full one, and the next
+cpdef enum:
+    QUEUE_MAX = 1000
+    COMMITS_MAX = 3  # a pipelined key starts nothing while it has this many: one in flight, a full one, and the next
 
 cdef double FLOOD_PART = FLOOD_SHARE
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
@@ -14,7 +14,6 @@ cdef double PRELOAD_SECONDS = 0.02  # after this wait for its head, a call start
 cdef double PRELOAD_TIMEOUT_MIN = 0.5  # a call with less time starts at once, or it might not start at all
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
-QUEUE_MAX, COMMITS_MAX = QUEUE_SIZE_MAX, BATCHES_MAX
 MESSAGE_WAIT_SECONDS = 1.0  # after this wait, a message that is owed its share overtakes earlier calls
 
 
@@ -86,12 +85,12 @@ cdef class BaseActivation:
         invocation.is_prompt, invocation.busy_seconds = is_prompt, 0.0
         cdef bint is_message = invocation.kind == "message"
         if is_message and not is_prompt:
-            if len(self.messages or ()) >= QUEUE_SIZE_MAX or invocation.start_by < self._review_at:
+            if len(self.messages or ()) >= QUEUE_MAX or invocation.start_by < self._review_at:
                 self._admit(invocation)
         elif not is_prompt and not (
             line.durations.negligible  # the usual case on a hot key, for which there is nothing to estimate
             and not (line.pace or self._queued_seconds)
-            and len(queue) < QUEUE_SIZE_MAX
+            and len(queue) < QUEUE_MAX
             and self._review_at <= invocation.arrived_at + invocation.timeout * FLOOD_PART
         ):
             self._admit(invocation)
@@ -178,7 +177,7 @@ cdef class BaseActivation:
             return True
         if not (self.state.is_pipelined and (invocation.is_transaction or invocation.is_read)):
             return False
-        return self._uncommitted < QUEUE_SIZE_MAX and len(self.state.key.queue) < BATCHES_MAX
+        return self._uncommitted < QUEUE_MAX and len(self.state.key.queue) < COMMITS_MAX
 
     cdef bint pop(self, list queue) except -1:
         """Remove the first invocation of a queue, and return whether it should start. Otherwise it is answered."""
