@@ -1,9 +1,7 @@
 # distutils: language = c++
 # distutils: sources = csrc/xxh3.c
 # cython: auto_pickle=False
-"""Everything that a successful call passes through, in the order in which it does.
-
-::
+"""Everything that a successful call passes through. It meets the ``.pxi`` files of the subfolders in this order::
 
     caller/references    at() finds the slot of a key; a method encodes its arguments
     caller/outgoing      the call is numbered, routed to the slot's owner, and entered in the table of open calls
@@ -21,11 +19,10 @@
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster
 
-Each is a ``.pxi`` file. Those beside this file serve all of them.
-
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
-``abstract``, and ``_core.pyi`` has its signature.
+``abstract``, and ``_core.pyi`` has its signature. Calls such as ``BaseStateView.edit(self)`` name the class because
+Cython would otherwise search the subclass for an override of a ``cpdef`` method, which is slow since Python 3.12.
 
 Of the framework, ``core/`` imports only its own files, so every other folder may use it. An object belongs to one event
 loop, and only that loop's thread changes it. All times are seconds of ``time.monotonic()``.

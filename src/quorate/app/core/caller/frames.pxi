@@ -91,13 +91,13 @@ cdef class BaseConnection:
         self.messages += 1
         if self.frame.size() > PART_SIZE or self.messages >= self.frame_messages:
             self.frame_messages = min(2 * self.frame_messages, FRAME_MESSAGES_MAX)
-            self._write()
+            BaseConnection._write(self)
 
     cdef flush_soon(self, bint now):
         if self._flushing:
             return
         if now:
-            self._flush()
+            BaseConnection._flush(self)
         else:
             self._flushing = True
             self._loop.call_soon(self._flush)
@@ -121,7 +121,7 @@ cdef class BaseConnection:
     cpdef _flush(self):
         self._flushing, self.frame_messages = False, FIRST_FRAME_MESSAGES
         if self.messages:
-            self._write()
+            BaseConnection._write(self)
         if self._long_bytes:
             self._write_parts()
         if self._unsent_bytes:
@@ -168,4 +168,4 @@ cdef class BaseConnection:
         self._flushing = True
         self.received(messages)
         if not was_flushing:  # send what was answered meanwhile
-            self._flush()
+            BaseConnection._flush(self)

@@ -188,9 +188,10 @@ cdef class Outgoing(Awaitable):
         cdef BaseReference reference = self.reference
         cdef BaseMethod method = self.method
         if self.stage == ENCODING:
+            data = BaseMethod.encode_arguments(method, self.arguments, self.named)
             self.call = Call(
-                0, method.path, reference.key, reference.slot, 0, reference.timeout,
-                method.encode_arguments(self.arguments, self.named), (), None, None, 0.0, 0, method.signature,
+                0, method.path, reference.key, reference.slot, 0, reference.timeout, data, (), None, None, 0.0, 0,
+                method.signature,
             )
             if self.caller._injectors or get_value(HEADERS):
                 self.call.extra = Extra(self.caller._extensions.outgoing_headers())

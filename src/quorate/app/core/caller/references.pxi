@@ -71,7 +71,7 @@ cdef class BaseMethod:
 
     cpdef bytes encode_message(self, tuple arguments, dict named):
         """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
-        cdef bytes data = self.encode_arguments(arguments, named)
+        cdef bytes data = BaseMethod.encode_arguments(self, arguments, named)
         try:
             decoded = self._decode_exact(data)
         except msgspec.DecodeError:

@@ -232,9 +232,9 @@ cdef class BaseKeyState:
         try:
             version = future.result()
         except (Exception, asyncio.CancelledError) as error:
-            self._end_commit(None, error)
+            BaseKeyState._end_commit(self, None, error)
         else:
-            self._end_commit(version, None)
+            BaseKeyState._end_commit(self, version, None)
 
     cpdef _end_commit(self, object version, object error):
         """The commit in flight has ended."""

@@ -48,7 +48,7 @@ cdef class BaseClusterStore:
 
     cdef add(self, Commit commit, object waiter, bint has_waited):
         # A commit that has waited for the one before it is sent in the context of some other call.
-        self._requests.append((commit, self.core.timeout if has_waited else self._timeout(), waiter))
+        self._requests.append((commit, self.core.timeout if has_waited else BaseClusterStore._timeout(self), waiter))
         if self._transactions or ((self._is_busy or self._is_flush_due) and len(self._requests) < FULL_COMMITS):
             self._flush_soon()
         else:  # a single commit does not wait for others, and the disks write a full group while the next one forms
@@ -119,7 +119,7 @@ cdef class BaseClusterStore:
             version = commit.version if commit.head is None else revision if commit.head else 0
             try:
                 if isinstance(waiter, BaseKeyState):
-                    (<BaseKeyState>waiter)._end_commit(version, None)
+                    BaseKeyState._end_commit(waiter, version, None)
                 elif not waiter.done():
                     waiter.set_result(version)
             except Exception as error:  # the other keys must still learn of their commits

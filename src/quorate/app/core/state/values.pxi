@@ -93,13 +93,13 @@ cdef class BaseStateView:
         read_as, self._read_as = self._read_as, False
         if read_as and self.key.is_loaded and (stored := self.visible_head().value):
             self.warn_of_dropped_fields(stored[0], read_as, data)
-        return self._write((RAW(data),), False)
+        return BaseStateView._write(self, (RAW(data),), False)
 
     cpdef object _write(self, tuple value, bint has_waited):
         """Write a tuple of the encoded value, or delete the value. Return an awaitable if that has to wait."""
         cdef BaseKeyState key = self.key
         if not self.is_stored and self._is_in_memory():
-            self.edit()
+            BaseStateView.edit(self)
             self._memory = value
             return None
         if not has_waited and (
@@ -109,7 +109,7 @@ cdef class BaseStateView:
         schema = self.cls.schema
         if value and (indexer := key.slot.indexer) is not None:
             indexer.check(schema, value, key.shown)
-        cdef Changes changes = self.edit()
+        cdef Changes changes = BaseStateView.edit(self)
         changes.fields["schema"], changes.fields["value"] = schema, value
         return None if changes is self._changes else self.save(changes)
 
@@ -129,7 +129,7 @@ cdef class BaseStateView:
         return self.visible_head()
 
     cdef Head visible_head(self):
-        return self.key.latest if self.key.queue and self.sees_pending() else self.key.committed
+        return self.key.latest if self.key.queue and BaseStateView.sees_pending(self) else self.key.committed
 
     cpdef Changes edit(self):
         """Return the changes to which a write is added. Raises the reason if the write is refused."""
@@ -183,7 +183,7 @@ cdef class BaseStateView:
                 raise self.key.discarded()
             self.submit(self._changes)
         self._owner.has_written = has_changes
-        self._end()
+        BaseStateView._end(self)
 
     cpdef _end(self):
         self._owner = self._changes = self.key.transaction = None

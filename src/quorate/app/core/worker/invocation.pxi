@@ -136,7 +136,7 @@ cdef class BaseInvocation(Context):
             if value is not None and type(value) is not RAW:
                 return self.wait(value)
         if self.stage == LOOKING_UP and value is None:
-            self.stage, self.changes = RUNNING, state.begin(self)
+            self.stage, self.changes = RUNNING, BaseStateView.begin(state, self)
             return self.wait(self._run_method(activation.component, state))
         if self.stage == RUNNING and self.changes is not None:
             data = self._encode(value)
@@ -144,7 +144,7 @@ cdef class BaseInvocation(Context):
             if (waiting := self._record(state, self.changes, data)) is not None:
                 return self.wait(waiting)
         if self.stage == RECORDING:
-            state.commit()
+            BaseStateView.commit(state)
             self.changes = None
         elif self.stage == CLEANING_UP:
             return self.leave()
@@ -229,7 +229,7 @@ cdef class BaseInvocation(Context):
             self.conclude(result, error)
         else:
             self.conclude(None, failure if self.had_written else activation.state.key.discarded())
-        activation.wake()
+        BaseActivation.wake(activation)
 
     # The answer
 

@@ -102,7 +102,7 @@ cdef class BaseActivation:
         if self._line is not None:
             self._line.join(self, len(self.waiting))
         elif len(queue) == 1:
-            self.wake()
+            BaseActivation.wake(self)
 
     cdef preload(self):
         """Let the invocations wait for the head of the key, because one that starts without it needs a task."""
@@ -130,7 +130,7 @@ cdef class BaseActivation:
         cdef list queue
         cdef BaseInvocation invocation
         # The slice ends this loop, also for a key that keeps casting to itself.
-        while self._line is None and (queue := self._next_queue()) is not None:
+        while self._line is None and (queue := BaseActivation._next_queue(self)) is not None:
             invocation = queue[0]
             if invocation.line.must_wait() and not self._is_awaited_by_thread(invocation.line):
                 self._join_line(invocation)
@@ -139,17 +139,17 @@ cdef class BaseActivation:
 
     cdef take_turn(self, Line line):
         """Start the invocation for which this key has waited in a line."""
-        cdef list queue = self._next_queue()
+        cdef list queue = BaseActivation._next_queue(self)
         cdef BaseInvocation invocation = None if queue is None else queue[0]
         cdef bint may_start = invocation is not None and invocation.line is line and self.pop(queue)
         self._leave_line()
         if may_start:
             line.count_turn(read_clock())
             self.start(invocation)
-        if (queue := self._next_queue()) is not None:
+        if (queue := BaseActivation._next_queue(self)) is not None:
             invocation = queue[0]
             if self._is_awaited_by_thread(invocation.line):
-                self.wake()
+                BaseActivation.wake(self)
             else:
                 self._join_line(invocation)
 
@@ -240,7 +240,7 @@ cdef class BaseActivation:
                 line.capacity.wake()
         invocation.task = None
         self.deadlines.remove(invocation)
-        self.wake()
+        BaseActivation.wake(self)
 
     cdef measure(self, BaseInvocation invocation, double busy, double total):
         if invocation.kind == "hook":
