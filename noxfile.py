@@ -29,6 +29,7 @@ RELEASES = {
     "6e297ea": [],
     "0f045d3": ["msgspec", "cronsim", "cryptography", "pytest"],
     "fb1f381": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
+    "735118fa": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 SANITIZED = {
@@ -121,7 +122,7 @@ def releases(session: nox.Session) -> None:
 @stage
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
@@ -161,6 +162,7 @@ def history(session: nox.Session) -> None:
     """Replace the running nodes and workers of the releases before the last. Building them takes most of the time."""
     upgrade_from(session, "6e297ea", "check_upgrade.py", [])
     upgrade_from(session, "0f045d3", "check_mixed.py", [])
+    upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
