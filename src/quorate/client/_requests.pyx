@@ -93,7 +93,7 @@ cdef class BaseBackend:
 
     def _remember_default_session(self, ClientSession session):
         with cython.critical_section(self):
-            previous, self.shared = self.shared, session
+            _previous, self.shared = self.shared, session  # released after the critical section
 
     cdef ClientSession open_default_session(self):
         """Return the session for writes without one of their own, or None unless it is open in this process."""

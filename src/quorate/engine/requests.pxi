@@ -272,7 +272,7 @@ cdef class Cork:
         """Wake the loop, if a wake-up was held back."""
         self.reported = False
         if self.engine is not None:
-            engine, self.engine = self.engine, None
+            _engine, self.engine = self.engine, None  # keeps the poller alive
             poller_wake(self.poll)
 
     cdef void hold_back(self, object engine, poller *poll):

@@ -220,7 +220,6 @@ from quorate.errors import (
     NodeFailed,
     NoQuorum,
     NotHappened,
-    Overloaded,
     StorageError,
 )
 from quorate.node.membership import Membership

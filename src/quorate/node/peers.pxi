@@ -89,9 +89,9 @@ cdef int accept_connections(Peers *peers, int listener, uint64_t now) except -1 
         if fd < 0:
             if fd in (-EMFILE, -ENFILE, -ENOBUFS, -ENOMEM):
                 # The poller would report the listeners again and again, so stop listening for a while.
-                for i in range(2):
-                    if peers.listeners[i] >= 0:
-                        poller_remove(peers.poll, peers.listeners[i])
+                for j in range(2):
+                    if peers.listeners[j] >= 0:
+                        poller_remove(peers.poll, peers.listeners[j])
                 peers.listen_again_at = now + LISTEN_PAUSE_US
                 return 0
             continue

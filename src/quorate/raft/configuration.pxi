@@ -201,7 +201,7 @@ cdef int configuration_change(
     """
     cdef size_t i, voters_changed = 0
     cdef const Change *change
-    cdef bint was_voter, demoted
+    cdef bint was_voter
     result[0] = current[0]
     if mode == JOINT_LEAVE:
         if current.outgoing.empty() or not changes.empty():

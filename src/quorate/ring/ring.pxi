@@ -563,7 +563,7 @@ cdef class Ring:
 
     def __repr__(self):
         cdef Py_ssize_t nodes = len(self)
-        labels = [name if weight == 1 else f"{name}:{weight:g}" for name, weight, zone in self._entries()[:6]]
+        labels = [name if weight == 1 else f"{name}:{weight:g}" for name, weight, _zone in self._entries()[:6]]
         text = ", ".join(labels) + (", …" if nodes > 6 else "")
         return (f"<Ring of {nodes} node{'' if nodes == 1 else 's'}{': ' if nodes else ''}{text}; {self._points.count} points, "
                 f"vnodes {self._vnodes}, seed {self._seed}, epoch {self._epoch}>")

@@ -8,7 +8,7 @@ from libcpp cimport bool as cbool
 from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._csrc cimport (
-    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_from, buffer_new, buffer_release, buffer_retain, entry, entry_bytes,
+    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_new, buffer_release, buffer_retain, entry, entry_bytes,
     entry_release, load_le64, store_le64,
 )
 from quorate._posix cimport *

@@ -103,7 +103,6 @@ cdef class Log:
         cdef vector[entry] new_entries
         cdef buffer *shared = NULL
         cdef uint64_t ticket = 0
-        cdef size_t i
         cdef int answer
         check_process(self)
         end = time.monotonic() + timeout
@@ -259,7 +258,7 @@ cdef class Log:
     def __repr__(self):
         if self.closed_:
             return "Log(closed)"
-        ticket, term, index = self.completed
+        _ticket, term, index = self.completed
         where = "in memory" if self.wal.memory else repr(self.directory.log_path)
         problem = ", failed" if self.failed is not None else ", full" if self.full else ""
         return f"Log({where}, durable up to index {index} of term {term}{problem})"
@@ -438,7 +437,7 @@ cdef int continue_log(Log log, Replayed replayed) except -1:
     # began when the one before was.
     for path, start, end in replayed.last_batches[max(0, len(replayed.last_batches) - 2):]:
         write_again(path, start, end, log.faults)
-    for path, sequence, last_index, sealed, offset in replayed.segments:
+    for path, sequence, last_index, _sealed, _offset in replayed.segments:  # no-cython-lint: path is used below
         info.sequence = sequence
         info.last_index = last_index
         wal.segments.push_back(info)

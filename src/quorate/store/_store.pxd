@@ -6,7 +6,7 @@ The functions are listed by file, in the order in which ``_store.pyx`` includes 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_GET_SIZE
 from cython.operator cimport dereference
-from libc.stdint cimport int32_t, int64_t, uint16_t, uint32_t, uint64_t, uint8_t
+from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libcpp.map cimport map as cpp_map
 from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue

@@ -295,8 +295,8 @@ def do_range(object start, object end=b"", uint32_t limit=0) -> bytes:
 
 
 def transaction(
-    list compares not None, list then not None, list otherwise=[], *, uint64_t session=0, object number=None,
-    uint64_t mark=0, object fence=None, bint reserve=False
+    list compares not None, list then not None, list otherwise=[],  # no-cython-lint: the default is only read
+    *, uint64_t session=0, object number=None, uint64_t mark=0, object fence=None, bint reserve=False
 ) -> bytes:
     """Execute ``then`` if all ``compares`` hold, else ``otherwise``.
 

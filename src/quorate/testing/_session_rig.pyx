@@ -7,7 +7,6 @@ Runs the same native rules as a node or a client, in the calling thread. Knows n
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stddef cimport size_t
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libcpp.map cimport map as ordered_map
 
