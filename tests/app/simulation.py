@@ -301,12 +301,14 @@ class Simulation:
             if name.startswith(("quorate.app", "quorate.api")) and getattr(module, "time", None) is time:
                 self._patched.append((module, time))
                 module.time = clock  # type: ignore[attr-defined]
+        self._monotonic, time.monotonic = time.monotonic, clock.monotonic  # the compiled core reads this one
         return self
 
     def __exit__(self, *error: object) -> None:
         for process in self.processes:
             if not process.loop.is_closed():
                 process.end()
+        time.monotonic = self._monotonic
         for module, original in self._patched:
             module.time = original
         self.rig.__exit__(None, None, None)
