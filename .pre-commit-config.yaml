@@ -7,12 +7,18 @@ repos:
         name: ruff check
         entry: ruff check --fix
         language: system
-        files: \.pyi?$
+        types_or: [python, pyi] # also finds scripts by their first line
       - id: ruff-format
         name: ruff format
         entry: ruff format
         language: system
-        files: \.pyi?$
+        types_or: [python, pyi]
+      - id: cython-lint
+        name: cython-lint
+        entry: python tools/lint_cython.py
+        language: system
+        files: \.(pyx|pxd|pxi)$
+        pass_filenames: false
       - id: sync-faces
         name: generate the classes for threads
         entry: python tools/sync_faces.py

@@ -63,9 +63,10 @@ def tools(session: nox.Session) -> None:
 
 @stage
 def lint(session: nox.Session) -> None:
-    """Check style and formatting."""
+    """Check style and formatting, and look for unused names and imports in the Cython."""
     session.run("ruff", "check", "--no-cache", ".")
     session.run("ruff", "format", "--no-cache", "--check", ".")
+    session.run("python", "tools/lint_cython.py")
 
 
 @stage
@@ -92,8 +93,8 @@ def package(session: nox.Session) -> None:
     """Check the contents of the wheel and the sdist, and use the wheel where there is no compiler."""
     with tempfile.TemporaryDirectory() as dist, tempfile.TemporaryDirectory() as bare:
         session.run("python", "-m", "build", "--no-isolation", "--sdist", "--wheel", "--outdir", dist, ".")
-        # The last two need Cython, a recent setuptools and ruff, so the default tests skip them.
-        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces")]
+        # The last three need Cython, a recent setuptools, ruff and cython-lint, so the default tests skip them.
+        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces", "linters")]
         session.run("pytest", "-q", "-p", "no:cacheprovider", *files, env={"QUORATE_DIST": dist})
         session.run("python", "-m", "venv", bare)
         with session.chdir(bare):  # outside the tree, so that only installed modules can be imported
