@@ -32,6 +32,8 @@ RELEASES = {
     "735118fa": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
+SERVERS = ["zookeeper-3.8", "etcd-3.5", "etcd-3.4", "consul-1.8"]
+"""The servers of tests/backends. The client must refuse etcd 3.4."""
 SANITIZED = {
     "": "fuzz store storage",
     "app": "test_wire.py test_components.py test_call_life.py test_core.py test_pipelined_calls.py",
@@ -57,6 +59,7 @@ def tools(session: nox.Session) -> None:
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
     requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
+    requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
     session.run("python", "-m", "pip", "install", "--no-compile", *requirements)
 
@@ -114,6 +117,8 @@ def releases(session: nox.Session) -> None:
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
         shutil.copytree(TREE / "tests/releases", folder, dirs_exist_ok=True)
         Path("compat").symlink_to("6e297ea")  # later releases use the scripts of the first one under this name
+        if unlisted := {path.name for path in (TREE / "tests/releases").iterdir() if path.is_dir()} - set(RELEASES):
+            session.error(f"tests/releases has {', '.join(sorted(unlisted))}: add it to RELEASES in noxfile.py")
         for release in RELEASES:
             session.run("sha256sum", "--check", "--strict", "--quiet", f"{release}.sha256")  # the files never change
             if "SKIPPED" in run_and_report(session, f"{folder}/{release}/check_all", active_python()):
@@ -127,9 +132,17 @@ def upgrades(session: nox.Session) -> None:
 
 
 @stage
+def apps(session: nox.Session) -> None:
+    """Run the tests of calls, messages and workflows again: on uvloop, and with their state in PostgreSQL."""
+    for variant in ("--loop=uvloop", "--store=postgres"):
+        run_tests(session, "tests/app", "-m", "portable and not slow and not long", variant)
+    run_tests(session, "tests/app", "-k", "uvloop", "-n", "0")  # `quorate app run` chooses it
+
+
+@stage
 def backends(session: nox.Session) -> None:
     """Run the tests with real ZooKeeper, etcd, Consul and PostgreSQL servers."""
-    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
     run_tests(session, *(session.posargs or ["tests/backends", "tests/postgres"]))
 
 
@@ -153,7 +166,7 @@ def sanitize(session: nox.Session) -> None:
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
     session.run("python", "-m", "pip", "install", "celery", "basedpyright")
-    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
     with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
         run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
 

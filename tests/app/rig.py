@@ -8,6 +8,7 @@ import functools
 import gc
 import inspect
 import json
+import os
 import time
 import warnings
 
@@ -20,7 +21,9 @@ from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
 from quorate.app.hosting import agenda, host, neighbor, outbox, problems
 from quorate.app.placement import membership, plan
-from quorate.app.state.cluster import ClusterStore
+from quorate.app.state.binding import open_store
+from quorate.app.state.cluster import ClusterStore, _entry_row, _head_row
+from quorate.app.state.store import Address
 from quorate.app.transport.server import stop_listening
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
@@ -204,6 +207,15 @@ class TappedStore:
         return gate
 
 
+async def row_keys(space, store, *folders):
+    """Return the keys of the rows in some folders. Rows in PostgreSQL get the keys that the cluster's store uses."""
+    if not hasattr(store, "dump"):
+        return [row.key for folder in folders for row in await space.range(prefix=f"{folder}/")]
+    rows = [(Address(row.component, row.slot or 0, row.key), row) async for page in store.dump() for row in page]
+    keys = [_head_row(at) if row.kind == "head" else _entry_row(at, row.kind, row.name) for at, row in rows]
+    return [key for key in keys if key.startswith(tuple(f"{folder}/".encode() for folder in folders))]
+
+
 class Counter(q.Component[str]):
     """A base class with the total of the guide's first example, which is both stored and cached in an attribute."""
 
@@ -251,11 +263,21 @@ class Rig:
         enter = self._stack.enter_async_context
         self.link = await enter(Link())
         options = {"listen": self.link.listen, "advertise": self.link.advertise, "ttl": ttl, "stop_seconds": 1}
-        if tapped or self.store:
+        if (tapped or self.store) and os.environ.get("QUORATE_APP_STORE"):
+            self.monkeypatch.setattr(inspect.getmodule(q.Running), "open_store", self._open_tapped_store)
+        elif tapped or self.store:
             self.store = options["store"] = TappedStore(ClusterStore(self.space))
         self.worker = await enter(self.app.run(self.client, name="w1", **options))
         if remote:
             await enter(self.app.connect(self.client))
+
+    @contextlib.asynccontextmanager
+    async def _open_tapped_store(self, *arguments, **options):
+        """Tap a store that the worker opens by its URL."""
+        self.monkeypatch.setattr(inspect.getmodule(q.Running), "open_store", open_store)
+        async with open_store(*arguments, **options) as binding:
+            self.store = TappedStore(binding.store)
+            yield binding._replace(store=self.store)
 
     async def stop(self):
         await self._stack.aclose()
@@ -276,7 +298,7 @@ class Rig:
     async def count_rows(self, *folders):
         """Return the number of rows in some folders of the store, or in all that hold the data of keys."""
         folders = folders or ("state", "reminders", "timed", "entries")
-        return sum([len(await self.space.range(prefix=f"{folder}/")) for folder in folders])
+        return len(await row_keys(self.space, self.worker.store, *folders))
 
     async def status(self):
         """Return the document of ``quorate app status --json``."""

@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 
 from app.admin.conftest import database, on_every_store, store
-from app.rig import Gate
+from app.rig import Gate, row_keys
 from quorate.app.state.cluster import ClusterRows, ClusterStore
 
 __all__ = ["DAY", "count_messages", "database", "hold", "kinds", "mentions", "on_every_store", "rows", "store"]
@@ -49,4 +49,4 @@ def hold(monkeypatch, store, method, condition=lambda *arguments: True, *, is_do
 
 async def count_messages(rig):
     """Return how many messages wait in the outboxes of a :class:`app.rig.Rig`."""
-    return sum(b"/message/" in row.key for row in await rig.space.range(prefix="timed/"))
+    return sum(b"/message/" in key for key in await row_keys(rig.space, rig.worker.store, "timed"))

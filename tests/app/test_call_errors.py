@@ -26,6 +26,8 @@ from quorate import (
     Unreachable,
 )
 
+pytestmark = pytest.mark.portable
+
 # Errors tell the truth
 
 

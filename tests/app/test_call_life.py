@@ -22,6 +22,8 @@ from quorate import (
     Unreachable,
 )
 
+pytestmark = pytest.mark.portable
+
 local_and_remote = pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
 plain_and_idempotent = pytest.mark.parametrize("idempotent", [False, True], ids=["plain", "idempotent"])
 

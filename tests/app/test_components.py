@@ -27,6 +27,8 @@ from quorate import (
 from quorate.app.admin import operations
 from quorate.app.hosting import host, key_queue
 
+pytestmark = pytest.mark.portable
+
 
 class Item(msgspec.Struct):
     sku: str
@@ -43,6 +45,7 @@ class Pool:
 both_ways = pytest.mark.parametrize("remote", [False, True], ids=["in the worker", "over a socket"])
 
 
+@pytest.mark.own_store
 @both_ways
 def test_calls_are_typed_and_state_survives_the_worker(remote: bool) -> None:
     app = q.App("shop")
@@ -257,6 +260,7 @@ def test_timers_run_as_calls_and_end_with_the_activation() -> None:
     play(app, scenario)
 
 
+@pytest.mark.own_store
 def test_dependencies_are_filled_in_by_type() -> None:
     app = q.App("provided")
     pool = Pool()

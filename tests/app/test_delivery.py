@@ -21,6 +21,8 @@ from quorate.app.state.head import decode_head
 from quorate.app.state.store import Address
 from quorate.testing import run_app
 
+pytestmark = pytest.mark.portable
+
 
 class Receiver(Counter):
     @q.call(idempotent=True)
@@ -109,6 +111,7 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     assert sorted(received) == list(range(count))
 
 
+@pytest.mark.own_store
 @pytest.mark.usefixtures("few_hints")
 @pytest.mark.parametrize("restart", [False, True])
 @rigged
@@ -455,6 +458,7 @@ async def test_attempt_that_quorate_prevents_is_not_counted(rig, cause, monkeypa
     assert await set_aside(rig) == 0
 
 
+@pytest.mark.own_store
 @in_event_loop
 async def test_receiver_chooses_attempts_and_pauses():
     app, attempts = q.App("policy"), {"few": [], "endless": [], "later": []}

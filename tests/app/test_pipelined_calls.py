@@ -19,6 +19,8 @@ from quorate.app.state.head import EMPTY, Result, decode_head
 from quorate.app.state.messages import StoredMessage
 from quorate.app.state.store import Address
 
+pytestmark = pytest.mark.portable
+
 
 async def run_ahead(rig, **fate):
     """Run ten calls while the commit of the first is held back. Return their outcomes, the total and deactivations."""

@@ -17,6 +17,8 @@ from quorate import CallFailed, ConnectionLost
 from quorate.app.hosting import agenda, outbox
 from quorate.app.state import view
 
+pytestmark = pytest.mark.portable
+
 
 def declare(rig, on_receive=None, **options):
     @rig.app.sharded(slots=2, **options)
@@ -152,7 +154,7 @@ async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set
     await until(lambda: rig.count_failures("negative"), 1)
 
 
-@pytest.mark.parametrize("defect", ["too large", "too slow"])
+@pytest.mark.parametrize("defect", [pytest.param("too large", marks=pytest.mark.own_store), "too slow"])
 @rigged
 async def test_message_that_can_never_be_stored_does_not_block_its_pair_forever(rig, defect, monkeypatch):
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))

@@ -6,7 +6,7 @@ import configparser
 from pathlib import Path
 from typing import Any
 
-import pytest
+import yaml
 
 from cli.running import Command, fetch
 
@@ -14,7 +14,6 @@ DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
 
 
 def documents() -> dict[str, Any]:
-    yaml = pytest.importorskip("yaml")
     return {
         document["kind"]: document["spec"] for document in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     }

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import os
 from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import msgspec
 
 import quorate.app as q
-from app.rig import PATIENCE, Gate
+from app.rig import PATIENCE, Gate, row_keys
 from quorate.app.workflows.control import RunControl
 from quorate.testing import run_app
 
@@ -167,6 +168,7 @@ def in_world(test=None, /, **options):
 
 @contextlib.asynccontextmanager
 async def running(world, **options):
+    options.setdefault("store", os.environ.get("QUORATE_APP_STORE", "cluster"))
     async with run_app(world.app, **options) as world.rig:
         yield world
 
@@ -176,7 +178,5 @@ async def wait_for_payment(self, input):
 
 
 async def count_rows(world):
-    space = world.rig.running.client
-    return {
-        row.key for folder in ("state", "reminders", "timed", "entries") for row in await space.range(prefix=folder)
-    }
+    worker = world.rig.running
+    return set(await row_keys(worker.client, worker.store, "state", "reminders", "timed", "entries"))

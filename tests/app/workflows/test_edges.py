@@ -16,6 +16,8 @@ from quorate.app.state.store import Address
 from quorate.app.workflows import attempts, stored
 from quorate.app.workflows.driver import Driver
 
+pytestmark = pytest.mark.portable
+
 
 async def race(self):
     timer = asyncio.create_task(self.sleep(DAY))

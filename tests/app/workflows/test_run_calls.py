@@ -9,6 +9,8 @@ from app.rig import PATIENCE, until
 from app.workflows.scripted import DAY, Declined, count_rows, in_world
 from quorate.app.state.runs import HOLD_SECONDS
 
+pytestmark = pytest.mark.portable
+
 
 @in_world
 async def test_call_follows_the_retry_of_its_receiver(world, caplog):

@@ -13,6 +13,8 @@ from app.workflows.scripted import DAY, Declined, Payment, in_world, wait_for_pa
 from quorate import InvalidArgument, RequestTimeout
 from quorate.app.workflows import driver
 
+pytestmark = pytest.mark.portable
+
 # Signals and cancel
 
 

@@ -14,6 +14,8 @@ from app.workflows.scripted import DAY, Declined, World, count_rows, in_world, r
 from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
 from quorate.app.workflows import engine
 
+pytestmark = pytest.mark.portable
+
 needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 
 
@@ -297,6 +299,7 @@ async def test_runs_are_listed_by_status_and_start_time(world):
         world.app.runs(world.Flow, status="open")
 
 
+@pytest.mark.own_store
 @in_event_loop
 async def test_app_without_workflows_has_no_engine():
     from app.shop import app
