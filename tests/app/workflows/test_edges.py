@@ -120,6 +120,7 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
     run = await world.start(lambda self, input: asyncio.gather(one(self, "a"), one(self, "b")))
     await until(lambda: (len(answers), len(held)), (2, 1))  # or the next worker would be held instead
     await world.rig.crash(run)
+    await world.rig.clock.advance(1)  # the reminder is retried if it has met the instance that was ending
     assert await run.result(timeout=PATIENCE) == [True, True]
 
 
