@@ -1,6 +1,6 @@
-"""How even the placements are, and how many keys move."""
+"""The same as `python -m bench balance`."""
 
-from placement.balance import main
+from common.commands import main
 
 if __name__ == "__main__":
-    main()
+    main("balance")

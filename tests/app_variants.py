@@ -90,6 +90,6 @@ class Variant:
 
 def _is_postgres(store: object) -> bool:
     """Return whether a store is PostgreSQL's, or wraps it in its attribute ``store``."""
-    from quorate.app.state.postgres.store import PostgresStore
+    from quorate.app.stores.postgres.store import PostgresStore
 
     return isinstance(getattr(store, "store", store), PostgresStore)

@@ -1,6 +1,6 @@
 """The cost of the console: its pages with a thousand keys and with a million, and its meter in a worker.
 
-    python bench/console.py [--keys N]
+    python -m bench console [--keys N]
 
 Two clusters run side by side, and their pages are fetched in turns. Every key has a value and a reminder.
 """
@@ -21,7 +21,7 @@ import quorate
 import quorate.app as q
 from common.processes import BENCH
 from quorate.app.core._core import slot_of
-from quorate.app.hosting.traffic import Meter
+from quorate.app.stats.traffic import Meter
 from quorate.cli.processes.console import console_process
 from quorate.testing import ProcessCluster
 

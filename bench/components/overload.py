@@ -1,4 +1,4 @@
-"""Successful calls and their latency against the offered load: `python bench/overload.py`.
+"""Successful calls and their latency against the offered load: `python -m bench overload`.
 
 Each case first measures its capacity with callers that wait for their answers. Then one process offers multiples of it,
 evenly spaced and with the default timeout, to a fresh worker. The figures are those of the last 40 % of the flood.
@@ -25,13 +25,12 @@ import quorate
 import quorate.aio
 import quorate.app as q
 from common.output import machine, pyplot, save_plot, table
-from common.processes import BENCH, child, receive, send
+from common.processes import MAIN, child, receive, send
 from common.pythons import comparable_python
-from quorate.app.state.cluster import ClusterStore
-from quorate.app.state.store import Commit
+from quorate.app.state.store import Commit, StateStore
 from quorate.testing import ProcessCluster
 
-SCRIPT: Final = BENCH / "overload.py"
+COMMAND: Final = (MAIN, "overload")
 LOADS: Final = (0.5, 0.75, 1.0, 2.0, 3.0, 10.0)
 RECOVERY_SECONDS_MAX: Final = 20.0
 COMMIT_SECONDS: Final = 0.005
@@ -99,7 +98,7 @@ CASES: Final = {
 class SlowStore:
     """A store that makes one commit at a time."""
 
-    def __init__(self, store: ClusterStore) -> None:
+    def __init__(self, store: StateStore) -> None:
         self._store = store
         self._turn = asyncio.Lock()
 
@@ -114,7 +113,9 @@ class SlowStore:
 
 async def work(url: str, case: str) -> None:
     async with quorate.aio.connect(url) as client:
-        store: Any = SlowStore(ClusterStore(client.namespace(".quorate/app/overload/"))) if case == "store" else None
+        module = sys.modules.get("quorate.app.stores.cluster") or sys.modules["quorate.app.state.cluster"]  # or in 0.3
+        cluster = module.ClusterStore(client.namespace(".quorate/app/overload/"))
+        store: Any = SlowStore(cluster) if case == "store" else None
         async with app.run(client, store=store, stop_seconds=0):
             print(json.dumps("ready"), flush=True)
             await asyncio.to_thread(sys.stdin.read)
@@ -180,9 +181,9 @@ async def call(url: str, name: str) -> None:
 
 
 def run(python: str, url: str, name: str, request: list[float]) -> Any:
-    with child([SCRIPT, "--worker", url, "--only", name], python) as worker:
+    with child([*COMMAND, "--worker", url, "--only", name], python) as worker:
         receive(worker)
-        with child([SCRIPT, "--caller", url, "--only", name], python) as caller:
+        with child([*COMMAND, "--caller", url, "--only", name], python) as caller:
             send(caller, request)
             result = receive(caller)
         worker.kill()  # an overloaded worker of an earlier build would first finish its queue

@@ -1,6 +1,6 @@
 """Quorate's ring next to other libraries, in one run on one machine.
 
-    pip install '.[bench]' && python bench/peers/ring.py
+    pip install '.[bench]' && python -m bench ring-peers
 
 Measures look-ups, preference lists, builds and changes, and writes Markdown, JSON and SVG to bench/results. Libraries
 that are not installed are skipped.
@@ -372,7 +372,7 @@ def version(package: str) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser("python -m bench ring-peers", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--sizes", type=int, nargs="+", default=[10, 100, 1000], help="numbers of nodes")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each contender")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder for the results")
@@ -383,7 +383,7 @@ def main() -> None:
     libraries = list(contenders())
     measure(libraries, options.sizes, options.rounds)
     options.out.mkdir(parents=True, exist_ok=True)
-    command = "python bench/peers/ring.py"
+    command = "python -m bench ring-peers"
     table = markdown(libraries, options.sizes, about, command)
     (options.out / "ring-peers.md").write_text(table, encoding="utf-8")
     document = {

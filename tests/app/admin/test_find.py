@@ -12,14 +12,14 @@ import msgspec
 import pytest
 
 import quorate
-from app import orders
 from app.admin.conftest import on_every_store
-from app.orders import Record, by_customer, eventually, keys_of, program, refusal
-from app.rig import new_node
-from app.test_transfer import rows_of
+from app.admin.test_transfer import rows_of
+from app.support.apps import index_app
+from app.support.apps.index_app import Record, by_customer, eventually, keys_of, program, refusal
+from app.support.fault_rig import new_node
 from cli.running import PATIENCE, until
 from quorate.app.admin.archive import Checksum
-from quorate.app.hosting import asking
+from quorate.app.indexes import client as index_client
 from quorate.app.placement.table import IMPORTED, MARKERS
 from quorate.app.state.store import Row
 from quorate.app.sync import SyncRunning
@@ -123,7 +123,7 @@ def test_import_and_migrate_never_leave_an_index_incomplete(url, store, shell, t
     shell.run("migrate orders --slots Order=7 --to-store cluster", "--store", store)
     check("cluster", 7, ["k1", "k3"])
     shell.run("remove orders Order --yes")
-    with SyncRunning(lambda: orders.q.App("orders").run(url)):
+    with SyncRunning(lambda: index_app.q.App("orders").run(url)):
         assert [key for key in map(str, rows_of(url)) if "Order" in key] == []
 
 
@@ -189,7 +189,7 @@ asyncio.run(main())
 @pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_FB1F381_PYTHON is not set")
 @on_every_store
 def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url, store, monkeypatch):
-    monkeypatch.setattr(asking, "READY_SECONDS", 0.0)
+    monkeypatch.setattr(index_client, "READY_SECONDS", 0.0)
 
     @contextlib.contextmanager
     def old_worker():
@@ -213,8 +213,8 @@ def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url,
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_benchmark_measures_every_row(database):
-    script = Path(__file__).parents[3] / "bench/indexes.py"
-    command = [sys.executable, script, "--keys=2000", "--rounds=1", "--json"]
+    script = Path(__file__).parents[3] / "bench/__main__.py"
+    command = [sys.executable, script, "indexes", "--keys=2000", "--rounds=1", "--json"]
     results = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert all(figure > 0 for store in ("cluster", "postgres") for figure in results[store].values())
 

@@ -5,19 +5,19 @@ import contextlib
 import dataclasses
 import time
 import uuid
-from pathlib import Path
 
 import pytest
 
 import quorate.aio
 import quorate.app as q
-from app.event_loop import in_event_loop
-from app.rig import PATIENCE, until
-from app.workflows import fragile
-from app.workflows.scripted import DAY, Payment, World, in_world
+from app.support.apps import poison_step_app
+from app.support.apps.scripted_workflow_app import DAY, Payment, World, in_world
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from app.support.paths import APPS
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
-from quorate.app import checkup
+from quorate.app.health import checks
 from quorate.app.workflows import loop, replay, stored
 from quorate.testing import run_app
 
@@ -337,17 +337,17 @@ async def test_step_that_was_running_at_three_deaths_fails_and_others_do_not(wor
 @pytest.mark.parametrize("effect", ["exit", "block", "exit in a call"])
 def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
     async def main():
-        async with quorate.aio.connect(url) as client, fragile.app.connect(client):
-            others = [fragile.Risky.at(f"other {number}", timeout=PATIENCE) for number in range(4)]
+        async with quorate.aio.connect(url) as client, poison_step_app.app.connect(client):
+            others = [poison_step_app.Risky.at(f"other {number}", timeout=PATIENCE) for number in range(4)]
             for other in others:
                 await other.start(("wait", url))
-            await fragile.Risky.at("poison", timeout=PATIENCE).start((effect, url))
+            await poison_step_app.Risky.at("poison", timeout=PATIENCE).start((effect, url))
             with pytest.raises(q.StepFailed, match="its worker died or lost its slots"):
-                await fragile.Risky.at("poison").result(timeout=200)
+                await poison_step_app.Risky.at("poison").result(timeout=200)
             await client.put("done", b"")
             await asyncio.gather(*(other.result(timeout=PATIENCE) for other in others))
 
-    with Command("app", "run", "fragile:app", f"--url={url}", "--workers=2", cwd=Path(__file__).parent) as workers:
+    with Command("app", "run", "poison_step_app:app", f"--url={url}", "--workers=2", cwd=APPS) as workers:
         workers.line("worker started")
         asyncio.run(main())
 
@@ -357,7 +357,7 @@ def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
 
 @in_event_loop
 async def test_removed_workflow_keeps_its_runs(caplog, monkeypatch):
-    monkeypatch.setattr(checkup, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(checks, "PAUSE_SECONDS", 0.01)
     world, without = World(), q.App("flows")
     async with quorate.aio.local() as client, world.app.connect(client):
         async with world.app.run(client):

@@ -1,0 +1,222 @@
+"""Periodically visits the keys of this worker's slots, to erase expired keys and to compact the others.
+
+A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
+one is due. A round adds nothing to a write, and also finds what earlier releases have left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import math
+import time
+from typing import Final, final
+
+from quorate.app.cleanup.compaction import compact, may_be_compactable
+from quorate.app.core._core import slot_of
+from quorate.app.core.records.head import ERASED, Head, decode_head
+from quorate.app.model.definition import Definition
+from quorate.app.placement.table import NEWEST_FORMAT, Table
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.runtime.timer_heap import TimerHeap
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState, SlotState
+from quorate.app.state.scan import scan_keys
+from quorate.app.state.store import Address
+from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
+from quorate.errors import QuorateError, Unsupported
+
+__all__ = ["ExpiryScan"]
+
+FIRST_SECONDS: Final = 3600.0
+FIRST_EXPIRY_SECONDS: Final = 60.0
+"""How long after a worker's start the first round begins, without and with ``expire=``. Slots move until then."""
+COMPACT_SECONDS: Final = 86_400.0
+"""The pause between two rounds in a slot that is in use."""
+PAGE_KEYS: Final = 256
+VISITS_MAX: Final = 32
+"""How many keys of one component are visited at a time."""
+REST_FACTOR: Final = 4.0
+"""While the worker serves calls, a round pauses after each page for this multiple of the page's duration."""
+BUSY_SECONDS_MAX: Final = 5.0
+"""How long an expired key may take to end its running calls."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class ExpiryScan:
+    """The rounds of one worker. Daemons get no rounds, because they share one head."""
+
+    def __init__(self, host: Host, table: Table) -> None:
+        self._host = host
+        self._storage = host.storage
+        self._clock = host.storage.clock
+        self._table = table
+        self._definitions = [one for one in host.definitions.values() if one.state == "store" and not one.is_daemon]
+        self._next_rounds: TimerHeap[Definition] = TimerHeap(self._clock, self._begin)
+        self._running = 0
+        self._visits: dict[SlotState, tuple[float, float]] = {}
+        """When the last round of each slot began, and when one of its keys needs the next."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing happens until the time of the next round."""
+        return not self._running and self._next_rounds.is_idle
+
+    async def start(self) -> None:
+        """Enable expiry if no older worker runs, and set the times of the first rounds."""
+        for definition in self._definitions:
+            seconds = FIRST_SECONDS
+            if definition.expire is not None:
+                await self._enable_expiry(definition)
+                seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
+            self._next_rounds.add(definition, self._clock.now() + seconds)
+
+    def close(self) -> None:
+        """Begin no more rounds."""
+        self._next_rounds.close()
+
+    async def _enable_expiry(self, definition: Definition) -> None:
+        try:
+            await self._storage.require("expire=", NEWEST_FORMAT)
+        except QuorateError as error:
+            advice = "" if isinstance(error, Unsupported) else "; this is tried again"
+            definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
+
+    def _wake(self, definition: Definition) -> None:
+        self._next_rounds.add(definition, self._clock.now() + COMPACT_SECONDS)
+
+    def _begin(self, definition: Definition, due: float) -> None:
+        self._storage.resting.pop(definition.name, None)
+        self._running += 1
+        self._host.environment.tasks.start(self._run(definition))
+
+    async def _run(self, definition: Definition) -> None:
+        expire = definition.expire
+        shortest = FIRST_SECONDS if expire is None else lateness(expire)
+        longest = COMPACT_SECONDS if expire is None else max(min(expire, LATENESS_SECONDS_MAX), shortest)
+        try:
+            await self._round(definition)
+        except Exception as error:  # a custom store may raise anything
+            _log.warning("cannot remove what has expired in %s, and will try again: %s", definition.name, error)
+            longest = shortest
+        finally:
+            self._running -= 1
+        slots, now = self._slots(definition), self._clock.now()
+        due = max(min(map(self._due, slots), default=math.inf), now + shortest)
+        needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
+        if needs_rounds or not all(owned.state.is_compact for owned in slots):
+            self._next_rounds.add(definition, min(due, now + longest))
+        else:
+            self._storage.resting[definition.name] = functools.partial(self._wake, definition)
+            if due < math.inf:
+                self._next_rounds.add(definition, due)
+
+    def _slots(self, definition: Definition) -> list[OwnedSlot]:
+        return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]
+
+    def _due(self, owned: OwnedSlot) -> float:
+        began, due = self._visits.get(owned.state, (0.0, 0.0))
+        return (
+            due
+            if owned.state.is_compact
+            else min(due, began + min(owned.definition.expire or math.inf, COMPACT_SECONDS))
+        )
+
+    async def _round(self, definition: Definition) -> None:
+        storage, now, name = self._storage, self._clock.now(), definition.name
+        if definition.expire is not None:
+            await self._enable_expiry(definition)
+        owned_states = {owned.state for owned in self._host.owned.values()}
+        self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
+        due_slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
+        # A slot that cannot be taken stays due, and the scheduler reports its error.
+        errors = await asyncio.gather(*(owned.state.take() for owned in due_slots), return_exceptions=True)
+        slots = {owned.slot_id[1]: owned for owned, error in zip(due_slots, errors, strict=True) if error is None}
+        dues = dict.fromkeys(slots.values(), math.inf)
+        for owned in dues:
+            owned.state.is_compact = not owned.state.has_open_commits()  # they may arrive behind this round
+            self._visits.pop(owned.state, None)  # so that a round that fails is repeated
+        limit, problems = asyncio.Semaphore(VISITS_MAX), self._host.environment.problems
+
+        async def visit(owned: OwnedSlot, key: bytes) -> None:
+            async with limit:
+                due = await self._visit(owned, key)
+            dues[owned] = min(dues[owned], due)
+
+        scan = scan_keys(lambda start, count: storage.read(storage.store.keys(name, start, count)), b"", PAGE_KEYS)
+        scan.is_done = not slots
+        async for keys in scan:
+            calls = problems.calls
+            owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
+            await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned is not None))
+            if problems.calls != calls:
+                await scan.rest(REST_FACTOR)
+        self._visits.update({owned.state: (now, due) for owned, due in dues.items()})
+        if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
+            await purge(self._clock.now())
+
+    # One key
+
+    async def _visit(self, owned: OwnedSlot, key: bytes) -> float:
+        """Return when the key needs the next visit, unless it is written meanwhile."""
+        storage, now = self._storage, self._clock.now()
+        if owned.closing:
+            return math.inf
+        try:
+            head = decode_head((await storage.read(storage.store.load(Address(*owned.slot_id, key))))[1])
+            if may_be_compactable(head, now) or self._expires_at(owned, head) <= now:
+                with contextlib.closing(owned.open(key)) as state:
+                    if not await compact(state):  # it is in use
+                        return min(now + COMPACT_SECONDS, self._expires_at(owned, head))
+                    await self._expire(owned, state)
+                    head = state.latest
+        except Exception as error:  # one damaged key must not block the others
+            if not owned.closing:
+                owned.definition.warn_once(
+                    f"cannot remove what has expired in {owned.describe(key)}: {error}", about="expiry scan"
+                )
+            return now + min(owned.definition.expire or math.inf, COMPACT_SECONDS) / 4
+        is_leftover = not (head.value or head.generations) and (head.incarnation or head.sent)
+        due = max(head.expires, now) + COMPACT_SECONDS if head.expires or is_leftover else math.inf
+        return min(due, self._expires_at(owned, head))
+
+    def _expires_at(self, owned: OwnedSlot, head: Head) -> float:
+        """Return when a key expires. A key without a recorded write time gets 0, so that it is visited now."""
+        expire = owned.definition.expire
+        if expire is None or not (head.value or head.generations):
+            return math.inf
+        return max(head.written_by, self._table.imported_at) + expire if head.written_by else 0.0
+
+    async def _expire(self, owned: OwnedSlot, state: KeyState) -> None:
+        async def erase() -> None:
+            if await self._may_expire(owned, state):  # again, because a call or on_deactivate() may have written
+                changes = Changes()
+                changes.erase(state.latest)
+                await state.submit(changes, merge=True).wait()
+
+        await state.load()
+        if not self._expires_at(owned, state.latest):
+            if self._storage.formats.is_newest:
+                await state.submit(Changes(written_by=self._clock.now()), merge=True).wait()
+        elif await self._may_expire(owned, state):
+            await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS_MAX)
+
+    async def _may_expire(self, owned: OwnedSlot, state: KeyState) -> bool:
+        await state.load()
+        head, submits, now, storage = state.latest, state.submits, self._clock.now(), self._storage
+        has_results = any(result.expires > now and result.incarnation != ERASED for result in head.results)
+        if not 0 < self._expires_at(owned, head) <= now or has_results or head.unsent or head.has_bundle or state.queue:
+            return False
+        address = state.address
+        if (
+            await storage.read(storage.store.entries(address.component, "reminder", address, None, 1))
+            or await state.scan("failed", b"", b"\xff", 1)
+            or await state.scan("result", b"", b"\xff", 1)
+        ):
+            return False
+        return state.is_loaded and state.submits == submits

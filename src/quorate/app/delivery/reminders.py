@@ -1,0 +1,140 @@
+"""Reminders: stored timers of keys, which survive their activations and workers.
+
+The entry of a reminder is deleted after ``on_reminder`` has returned, so a reminder is delivered at least once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Hashable
+from typing import Any, Final, final
+
+import msgspec
+
+from quorate.app.delivery.fair_queue import QueuePolicy
+from quorate.app.delivery.poison import TRIAL, PoisonDetector, next_step, worker_lost
+from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
+from quorate.app.model.component import Component
+from quorate.app.model.functions import resolve
+from quorate.app.model.retry import backoff
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.invocation import InternalCall
+from quorate.app.state.changes import Changes
+from quorate.app.state.key import KeyState
+from quorate.app.state.runs import RUNNING
+from quorate.app.state.store import Address, Entry
+from quorate.app.state.view import StateView
+from quorate.app.stats.problems import describe_error
+from quorate.errors import QuorateError
+
+__all__ = ["Reminders", "begin_trial"]
+
+REMINDING: Final = QueuePolicy(32, 1)
+RETRYING: Final = QueuePolicy(32, 1, is_retry=True)
+"""Few start at a time, because each may have to activate its key."""
+LIMIT_SECONDS: Final = 30.0
+DEATH_PAUSE_SECONDS: Final = 10.0
+DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
+"""A reminder is retried forever, so one that crashes its worker needs long pauses."""
+MARK_SECONDS: Final = 86_400.0
+"""The mark of a trial is stored like a result, which workers of every version delete when it expires."""
+
+
+class _Mark(msgspec.Struct, array_like=True, frozen=True):
+    due: float | None
+    epoch: int = 0
+    is_alone: bool = False
+    deaths: int = 0
+    retry_at: float = 0.0
+
+
+@final
+class Reminders(WorkKind):
+    """Delivers the reminders of this worker's keys."""
+
+    entry_kinds = ("reminder",)
+    is_replaced = True
+    for_next_owner = RUNNING
+
+    def __init__(self, host: Host, poison: PoisonDetector) -> None:
+        self._host = host
+        self._poison = poison
+
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """See :class:`WorkKind`."""
+        return f"on_reminder({name.decode(errors='replace')!r})"
+
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
+        """See :class:`WorkKind`."""
+        return RETRYING if has_failed else REMINDING, item.owned.slot_id[0], item.key
+
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """Deliver a reminder in its key's turn."""
+        if item.owned.is_adopted or not item.owned.definition.has_reminders:
+            return Done()  # it stays for its own daemon, or for a version of the app that handles it
+        name = item.name
+        verdict: Verdict = Done()
+
+        async def run(call: InternalCall, component: Component[Any], state: StateView) -> None:
+            nonlocal verdict
+            await state.key.load()
+            while state.key.latest.has_bundle:
+                await state.key.unbundle()
+            entry, now = await state.key.get("reminder", name), call.runtime.clock.now()
+            if entry is None or entry.due is None:
+                return
+            if entry.due > now:
+                verdict = Later(entry.due)
+                return
+            async with contextlib.AsyncExitStack() as stack:
+                if entry.due < item.owned.since and (stop := await begin_trial(state.key, entry, self._poison, stack)):
+                    verdict = stop
+                    return
+                call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
+                state.reminding = name
+                await call.around(lambda: resolve(component.on_reminder(name.decode())))
+                if state.reminding == name:
+                    await state.set_reminder(name, None)
+
+        call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, run)
+        self._host.invoke(item.owned, item.key, call)
+        error = await call.outcome
+        if error is not None:
+            raise error
+        return verdict
+
+
+async def begin_trial(
+    key: KeyState, reminder: Entry, poison: PoisonDetector, stack: contextlib.AsyncExitStack
+) -> Failed | None:
+    """Mark a reminder that this worker has inherited; see ``poison.py``. Returns the verdict if it must not run now."""
+    name, epoch, now = TRIAL + reminder.name, key.slot.epoch, key.slot.storage.clock.now()
+
+    async def store(mark: _Mark | None) -> None:
+        value = None if mark is None else msgspec.msgpack.encode(mark)
+        changes = Changes(Entry("result", name, value, None if mark is None else now + MARK_SECONDS))
+        changes.may_use_reserve = True
+        await key.commit(changes)
+
+    async def remove_mark(kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not GeneratorExit and poison.is_alive():  # the worker has survived the attempt
+            with contextlib.suppress(QuorateError):
+                await store(None)
+
+    entry = await key.get("result", name)
+    mark = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_Mark)
+    if mark is None or mark.due != reminder.due:
+        mark = _Mark(reminder.due)
+    step = next_step(mark.epoch, mark.is_alone, epoch)
+    if step == "fail":
+        pause = backoff(mark.deaths + 1, DEATH_PAUSE_SECONDS, DEATH_PAUSE_SECONDS_MAX)
+        mark = _Mark(mark.due, mark.epoch, False, mark.deaths + 1, now + pause)
+        await store(mark)
+    if mark.retry_at > now:
+        return Failed(describe_error(worker_lost(key.shown)), mark.deaths, mark.retry_at)
+    if step == "run alone":
+        await poison.enter()
+        stack.callback(poison.leave)
+    stack.push_async_exit(remove_mark)
+    await store(_Mark(mark.due, epoch, step == "run alone", mark.deaths))
+    return None
