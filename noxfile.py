@@ -29,8 +29,11 @@ RELEASES = {
     "6e297ea": [],
     "0f045d3": ["msgspec", "cronsim", "cryptography", "pytest"],
     "fb1f381": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
+    "735118fa": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
+SERVERS = ["zookeeper-3.8", "etcd-3.5", "etcd-3.4", "consul-1.8"]
+"""The servers of tests/backends. The client must refuse etcd 3.4."""
 SANITIZED = {
     "": "fuzz store storage",
     "app": "core/test_wire.py core/test_compiled_calls.py model/test_components.py runtime/test_call_life.py "
@@ -57,15 +60,17 @@ def tools(session: nox.Session) -> None:
     extras = PROJECT["project"]["optional-dependencies"]
     requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
     requirements += [*extras["test"], *extras["docs"], *extras["lint"], "build", "coverage"]
+    requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
     session.run("python", "-m", "pip", "install", "--no-compile", *requirements)
 
 
 @stage
 def lint(session: nox.Session) -> None:
-    """Check style and formatting."""
+    """Check style and formatting, and look for unused names and imports in the Cython."""
     session.run("ruff", "check", "--no-cache", ".")
     session.run("ruff", "format", "--no-cache", "--check", ".")
+    session.run("python", "tools/lint_cython.py")
 
 
 @stage
@@ -92,8 +97,8 @@ def package(session: nox.Session) -> None:
     """Check the contents of the wheel and the sdist, and use the wheel where there is no compiler."""
     with tempfile.TemporaryDirectory() as dist, tempfile.TemporaryDirectory() as bare:
         session.run("python", "-m", "build", "--no-isolation", "--sdist", "--wheel", "--outdir", dist, ".")
-        # The last two need Cython, a recent setuptools and ruff, so the default tests skip them.
-        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces")]
+        # The last three need Cython, a recent setuptools, ruff and cython-lint, so the default tests skip them.
+        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces", "linters")]
         session.run("pytest", "-q", "-p", "no:cacheprovider", *files, env={"QUORATE_DIST": dist})
         session.run("python", "-m", "venv", bare)
         with session.chdir(bare):  # outside the tree, so that only installed modules can be imported
@@ -113,6 +118,8 @@ def releases(session: nox.Session) -> None:
     with tempfile.TemporaryDirectory() as folder, session.chdir(folder):
         shutil.copytree(TREE / "tests/releases", folder, dirs_exist_ok=True)
         Path("compat").symlink_to("6e297ea")  # later releases use the scripts of the first one under this name
+        if unlisted := {path.name for path in (TREE / "tests/releases").iterdir() if path.is_dir()} - set(RELEASES):
+            session.error(f"tests/releases has {', '.join(sorted(unlisted))}: add it to RELEASES in noxfile.py")
         for release in RELEASES:
             session.run("sha256sum", "--check", "--strict", "--quiet", f"{release}.sha256")  # the files never change
             if "SKIPPED" in run_and_report(session, f"{folder}/{release}/check_all", active_python()):
@@ -122,13 +129,21 @@ def releases(session: nox.Session) -> None:
 @stage
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
+
+
+@stage
+def apps(session: nox.Session) -> None:
+    """Run the tests of calls, messages and workflows again: on uvloop, and with their state in PostgreSQL."""
+    for variant in ("--loop=uvloop", "--store=postgres"):
+        run_tests(session, "tests/app", "-m", "portable and not slow and not long", variant)
+    run_tests(session, "tests/app", "-k", "uvloop", "-n", "0")  # `quorate app run` chooses it
 
 
 @stage
 def backends(session: nox.Session) -> None:
     """Run the tests with real ZooKeeper, etcd, Consul and PostgreSQL servers."""
-    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
     run_tests(session, *(session.posargs or ["tests/backends", "tests/postgres"]))
 
 
@@ -152,7 +167,7 @@ def sanitize(session: nox.Session) -> None:
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
     session.run("python", "-m", "pip", "install", "celery", "basedpyright")
-    session.run("python", "tests/backends/servers.py", "prepare", "zookeeper-3.8", "etcd-3.5", "consul-1.8")
+    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
     with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
         run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
 
@@ -162,6 +177,7 @@ def history(session: nox.Session) -> None:
     """Replace the running nodes and workers of the releases before the last. Building them takes most of the time."""
     upgrade_from(session, "6e297ea", "check_upgrade.py", [])
     upgrade_from(session, "0f045d3", "check_mixed.py", [])
+    upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
 
 
 @stage

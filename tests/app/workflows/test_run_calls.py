@@ -9,6 +9,8 @@ from app.support.apps.scripted_workflow_app import DAY, Declined, count_rows, in
 from app.support.fault_rig import PATIENCE, until
 from quorate.app.state.runs import HOLD_SECONDS
 
+pytestmark = pytest.mark.portable
+
 
 @in_world
 async def test_call_follows_the_retry_of_its_receiver(world, caplog):

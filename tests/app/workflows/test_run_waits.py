@@ -13,6 +13,8 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, RequestTimeout
 from quorate.app.workflows import driver
 
+pytestmark = pytest.mark.portable
+
 # Signals and cancel
 
 
