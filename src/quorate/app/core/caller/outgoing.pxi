@@ -211,7 +211,7 @@ cdef class Outgoing(Awaitable):
         caller.last_number += 1
         self.name, self.number, self.in_flight = caller._name, caller.last_number, caller._idempotent_calls
         self.in_flight[self.number] = None
-        for lowest in self.in_flight:
+        for lowest in self.in_flight:  # no-cython-lint: used below
             break
         self.call.idempotency_key = (self.name, self.number, lowest)
         # A slow call holds `lowest` back. These two let keys drop the results of later calls nevertheless.
