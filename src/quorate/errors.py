@@ -194,6 +194,14 @@ class Canceled(QuorateError):
     """The run of a workflow was canceled. This is raised once in ``run``, and by ``result()`` if it ends the run."""
 
 
+class NoSuchRun(InvalidArgument):
+    """A workflow has no run with this id: it was never started, or its retention has passed."""
+
+
+class RunEnded(InvalidArgument):
+    """The run of a workflow has ended, so the request has changed nothing."""
+
+
 class NodeFailed(QuorateError):
     """The node in this process has stopped. ``outcome`` is the result of a pending operation."""
 

@@ -52,7 +52,7 @@ from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import NEWEST_FORMAT, SECRET, Worker
+from quorate.app.placement.table import RUNS_FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -266,7 +266,7 @@ class Running:
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
             worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
-            encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
+            encrypted=peers.encryption is not None, takes_over=True, format=RUNS_FORMAT, orders_messages=True,
         )  # fmt: skip
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if self._ttl is None else self._ttl
         self.membership = Membership(

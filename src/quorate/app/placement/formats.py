@@ -62,6 +62,14 @@ class FormatGuard:
         return self.format == NEWEST_FORMAT
 
     @property
+    def is_finalized(self) -> bool:
+        """See :class:`Formats`."""
+        return True
+
+    async def require_finalized(self, feature: str) -> None:
+        """See :class:`Formats`."""
+
+    @property
     def releases_receipts(self) -> bool:
         """Whether receipts are released. That is never undone."""
         return self._table.receipts == RELEASED

@@ -29,6 +29,8 @@ FORMAT: Final = 2
 """The format version of stored state and calls that messages, maps and operator requests require."""
 NEWEST_FORMAT: Final = 3
 """The version that this worker understands. Erasing, expiry and indexes need it."""
+RUNS_FORMAT: Final = 4
+"""The version that repairs of runs, the present meaning of a cancel, and attempts that outlast a move need."""
 RELEASES: Final = {2: "0.2", 3: "0.3"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items()}

@@ -17,6 +17,10 @@ class Formats(Protocol):
         """Whether heads of format 3 may be written."""
 
     @property
+    def is_finalized(self) -> bool:
+        """Whether the app has given up the way back to Quorate 0.3, so that format 4 may be written."""
+
+    @property
     def releases_receipts(self) -> bool:
         """Whether messages name their senders, and receipts are deleted."""
 
@@ -29,6 +33,9 @@ class Formats(Protocol):
 
     async def require(self, feature: str, format: int = 2) -> None:
         """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
+
+    async def require_finalized(self, feature: str) -> None:
+        """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""
 
     async def release_receipts(self) -> None:
         """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""

@@ -15,7 +15,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
 from quorate.app.workflows.component import JournalPage, Runs
-from quorate.app.workflows.journal import END, INPUT, Journal, JournalEntry, Kind, WorkflowStatus, to_datetime
+from quorate.app.workflows.journal import END, INPUT, Journal, JournalEntry, Kind, Status, WorkflowStatus, to_datetime
 from quorate.errors import InvalidArgument
 
 __all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
@@ -54,6 +54,15 @@ class StepReport(msgspec.Struct, frozen=True):
     error: str
 
 
+class RepairReport(msgspec.Struct, frozen=True):
+    """A ``resume()`` of a run that had this ``status``. It belongs before the step at ``position``."""
+
+    at: datetime
+    status: Status
+    from_step: int | None
+    position: int
+
+
 class RunReport(msgspec.Struct, frozen=True):
     """A run with its steps: first those with an outcome, in order, and then the open ones. Values are plain data."""
 
@@ -63,6 +72,7 @@ class RunReport(msgspec.Struct, frozen=True):
     error: str
     unread_signals: dict[str, int]
     steps: list[StepReport]
+    repairs: list[RepairReport]
 
 
 def workflows_of(table: Table) -> list[str]:
@@ -133,6 +143,7 @@ class RunControl:
             "" if end is None or end.error is None else end.error.message,
             {name: stop - first for name, (first, stop) in record.signals.items()},
             steps,
+            [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
         )
 
     async def signal(
@@ -145,9 +156,10 @@ class RunControl:
         """Raise Canceled inside a run. For a stuck run, the request stays pending until the run is resumed."""
         await self._at(workflow, id).cancel()
 
-    async def resume(self, workflow: str, id: str) -> None:
-        """Try a stuck run again. Its status is "running" afterwards, and may soon be "stuck" again."""
-        await self._at(workflow, id).resume()
+    async def resume(self, workflow: str, id: str, *, from_step: int | None = None) -> None:
+        """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. It may soon be stuck or fail again."""
+        run = self._at(workflow, id)
+        await (run.resume() if from_step is None else run.repair(from_step))
 
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""

@@ -26,7 +26,10 @@ __all__ = [
     "JournalEntry",
     "Kind",
     "Parent",
+    "PatchMark",
+    "Repair",
     "RunRecord",
+    "Runner",
     "Status",
     "WorkflowStatus",
     "shorten",
@@ -103,6 +106,14 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     text: str
 
 
+class Runner(msgspec.Struct, frozen=True, array_like=True):
+    """The worker that runs an attempt, its session, and the token under which it keeps the outcome."""
+
+    worker: str
+    session: int
+    token: str
+
+
 class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """A step. It has an outcome, which is ``value`` or ``error``, if it has a ``position``."""
 
@@ -130,7 +141,18 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """The time of the next attempt, or the end of the wait."""
     epoch: int = 0
     is_alone: bool = False
-    """The mark of a trial; see ``delivery/poison.py``."""
+    level: int = 0
+    rounds: int = 0
+    cause: int = 0
+    """The mark of a trial; see ``Mark`` in ``delivery/poison.py``."""
+    shape: bytes = b""
+    """What it takes to compare the arguments after their types have changed; see :meth:`Program.difference`."""
+    generation: int = 0
+    """The ``generation`` of the run when the step got its id."""
+    runner: Runner | None = None
+    """Where an attempt goes on that began under a former owner of the run."""
+    cancels_tasks: bool = False
+    """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True):
@@ -140,6 +162,23 @@ class Parent(msgspec.Struct, frozen=True, array_like=True):
     key: bytes
     incarnation: str
     step: str
+
+
+class PatchMark(msgspec.Struct, frozen=True, array_like=True):
+    """After how many outcomes ``patched()`` was first true, and the key of the first step behind it, if one began."""
+
+    position: int
+    step: str = ""
+
+
+class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A ``resume()``. ``status`` is the one that the run had, and ``from_step`` is None unless it was given."""
+
+    at: float
+    status: Status
+    from_step: int | None = None
+    position: int = 0
+    """The first position whose outcome it has forgotten, or the one that was next."""
 
 
 class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
@@ -170,6 +209,19 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     line: str = ""
     stuck_at: float | None = None
     """When the run became stuck. Only ``status`` says whether it is still stuck."""
+    shape: bytes = b""
+    """What it takes to compare the first input after its type has changed."""
+    patch_marks: dict[str, PatchMark] = msgspec.field(default_factory=dict)
+    app_version: str = ""
+    """The ``App(version=)`` of the code that last let the run wait."""
+    has_ignored_cancel: bool = False
+    """Whether an earlier incarnation has restarted after a cancel."""
+    generation: int = 0
+    """How many repairs have given steps new ids."""
+    repairs: tuple[Repair, ...] = ()
+    """The most recent repairs."""
+    is_repairing: bool = False
+    """Whether the journal still has to be changed for the last repair."""
 
 
 class Journal(msgspec.Struct, frozen=True):

@@ -22,6 +22,7 @@ from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import name_of
 from quorate.app.values.fidelity import SCALARS, is_equal
+from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
@@ -122,7 +123,26 @@ class Program:
             f"{role} of {self.name} does not fit {name_of(type)}: {problem}; correct the value or the annotation"
         )
 
-    def digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+    def describe(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, bytes]:
+        """Return the ``digest`` and the ``shape`` of a step's arguments."""
+        return self._digest(method, arguments, named), b""
+
+    def difference(self, method: Method, data: bytes, digest: bytes, entry: JournalEntry) -> str | None:
+        """Return how encoded arguments with this digest differ from an entry's, or None if they match.
+
+        The text is empty if the place of the difference is not known.
+        """
+        return None if digest == entry.digest else ""
+
+    def describe_input(self, input: Any) -> tuple[bytes, bytes]:
+        """Return the ``digest`` and the ``shape`` of a run's input."""
+        return self.extensions.codec.digest(input, models.is_generated), b""
+
+    def input_difference(self, input: Any, record: RunRecord, stored: bytes | None) -> str | None:
+        """Return how an input differs from a run's first one, which is ``stored`` unless the run has restarted."""
+        return None if self.describe_input(input)[0] == record.digest else ""
+
+    def _digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
         parameters, has_defaults = _parameters(method)
         if not (has_defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest

@@ -31,7 +31,7 @@ from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.program import POLICY, Program, StepPolicy
 from quorate.errors import CallFailed, Canceled, QuorateError, RequestTimeout, WaitTimeout
 
-__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "is_workflow", "runtime_for_runs"]
+__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
 
 UNLOAD_ROUNDS: Final = 100
 """How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
@@ -68,10 +68,12 @@ class Step:
 
     __slots__ = (
         "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
-        "method", "name", "policy", "reference", "since", "source", "target", "until",
+        "method", "name", "policy", "position", "reference", "shape", "since", "source", "target", "until",
     )  # fmt: skip
 
     since: float
+    position: int
+    """How many outcomes the code had seen when it began the step."""
     future: asyncio.Future[Any]
     method: Method
     policy: StepPolicy
@@ -82,7 +84,7 @@ class Step:
         self.name = self.target = name
         self.line = line
         self.decode = decode
-        self.arguments = self.digest = b""
+        self.arguments = self.digest = self.shape = b""
         self.headers = current_headers.get()
         self.key = self.source = ""
         """``source`` is the signal, or the step that has asked a child for its outcome."""
@@ -155,6 +157,7 @@ class Replay:
         self.steps: Final[dict[str, Step]] = {}
         self.waits: Final[dict[str, Step]] = {}
         self.changed: list[str] = []
+        self.new_waits: list[Step] = []
         self.has_new_waits = self.is_ending = self.is_canceled = self.is_unloaded = False
         self.position = 0
         self.patches: Final = dict.fromkeys(record.patches, True)
@@ -179,6 +182,16 @@ class Replay:
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
 
     # For the driver
+
+    @property
+    def can_cancel_bug(self) -> bool:
+        """Whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
+        return False
+
+    def take_patches(self) -> dict[str, Any]:
+        """Return the fields of the record that have the patches, which must be durable before the next step starts."""
+        self.has_new_patches = False
+        return {"patches": tuple(name for name, is_new in self.patches.items() if is_new)}
 
     def begin(self, input: JournalEntry) -> None:
         """Run the code until it first waits."""
@@ -241,16 +254,14 @@ class Replay:
                 self.program.first_line if other is None else other.line,
             )
         elif step.digest != entry.digest:
-            self.refuse_arguments(step)
+            difference = self.program.difference(step.method, step.arguments, step.digest, entry)
+            if difference is not None:
+                self.refuse_arguments(step, difference)
         return None if self.fault else step
 
-    def refuse_arguments(self, step: Step) -> None:
+    def refuse_arguments(self, step: Step, difference: str = "") -> None:
         """Make the run stuck, because a step's arguments differ from those in the journal."""
-        self.refuse(
-            f"{step.name} has different arguments than when it first ran: take random values from a @q.step and the "
-            f"time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}",
-            step.line,
-        )
+        self.refuse(different_arguments(step, difference), step.line)
 
     def _resolve(self, step: Step, entry: JournalEntry) -> None:
         if entry.error is None:
@@ -384,7 +395,7 @@ class Replay:
         try:
             step.arguments = method.encode_arguments(arguments, named)
             method.decode_arguments(step.arguments)
-            step.digest = self.program.digest(method, arguments, named)
+            step.digest, step.shape = self.program.describe(method, arguments, named)
         except QuorateError as error:
             self.refuse(str(error), step.line)
         return step
@@ -483,13 +494,14 @@ class Replay:
             if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not _is_handling_error():
                 self._warn_of_swallowing(step.line)
             return await step.future
-        step.since = self.loop.now
+        step.since, step.position = self.loop.now, self.position
         if asks_child:
             parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key)
             step.method = step.reference.definition.methods["follow"]
             step.arguments = msgspec.msgpack.encode((parent, step.arguments))
         if step.kind in ("sleep", "signal", "child"):
             self.waits[step.key], self.has_new_waits = step, True
+            self.new_waits.append(step)
         else:
             self.steps[step.key] = step
             self.changed.append(step.key)
@@ -549,6 +561,15 @@ class Replay:
             if asyncio.current_task() is not self._main:
                 self._main.cancel()
         raise asyncio.CancelledError("the run restarts")
+
+
+def different_arguments(step: Step, difference: str = "") -> str:
+    """Return why a run is stuck whose step has other arguments than in the journal."""
+    where = f" ({difference})" if difference else ""
+    return (
+        f"{step.name} has different arguments than when it first ran{where}: take random values from a @q.step and "
+        f"the time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}"
+    )
 
 
 def _address(reference: Reference) -> str:
