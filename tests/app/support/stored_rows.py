@@ -15,7 +15,7 @@ DAY = 86_400
 
 async def rows(running):
     """Return all rows of keys."""
-    source = ClusterRows(running.client, set()) if isinstance(running.store, ClusterStore) else running.store
+    source = ClusterRows(running.client, {}) if isinstance(running.store, ClusterStore) else running.store
     return [row async for page in source.dump() for row in page]
 
 

@@ -10,19 +10,12 @@ import msgspec
 
 from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.admin.requests import Entries, Keys, Load, Request, Scan
-from quorate.app.state.store import Address, Entry, Kind, Listed, Row, StateStore
-from quorate.app.stores.binding import (
-    CLUSTER,
-    StoreRecord,
-    check_finished,
-    find_registration,
-    open_catalog,
-    read_record,
-)
-from quorate.app.stores.cluster import ClusterStore
+from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row, StateStore
+from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog
+from quorate.app.stores.cluster import ClusterRows, ClusterStore
 from quorate.errors import LimitExceeded, Unreachable
 
-__all__ = ["Reader", "open_reader"]
+__all__ = ["Reader", "open_reader", "open_rows"]
 
 T = TypeVar("T")
 
@@ -81,8 +74,8 @@ Reader: TypeAlias = StateStore | WorkerReader
 @contextlib.asynccontextmanager
 async def open_reader(admin: Admin, url: str = CLUSTER) -> AsyncIterator[Reader]:
     """Open the store that an app has recorded. ``url`` is used only if that is a database."""
-    record = (await read_record(admin.client))[0] or StoreRecord()
-    check_finished(admin.name, record)
+    record = await StoreRecord.read(admin.client)
+    record.check_finished(admin.name)
     if record.identity == CLUSTER:
         yield ClusterStore(admin.client)
         return
@@ -90,4 +83,16 @@ async def open_reader(admin: Admin, url: str = CLUSTER) -> AsyncIterator[Reader]
         if catalog is None:
             yield WorkerReader(admin)
         else:
-            yield catalog.open_store(await find_registration(catalog, admin.name, record), record.cluster)
+            yield catalog.open_store(await record.find_registration(catalog), record.cluster)
+
+
+@contextlib.asynccontextmanager
+async def open_rows(admin: Admin, record: StoreRecord, url: str) -> AsyncIterator[BulkStore]:
+    """Open all rows of an app in the cluster, or in the database at ``url``."""
+    if record.identity == CLUSTER:
+        yield ClusterRows(admin.client, admin.table.declarations)
+        return
+    with open_catalog(admin.name, url) as catalog:
+        if catalog is None:
+            raise record.other_store(admin.name)
+        yield await record.open_rows(catalog)

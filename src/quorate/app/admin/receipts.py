@@ -16,15 +16,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.app.admin.connection import Admin
-from quorate.app.admin.readers import Reader, open_reader
-from quorate.app.admin.removal import open_rows
+from quorate.app.admin.readers import Reader, open_reader, open_rows
 from quorate.app.admin.requests import Release
 from quorate.app.admin.state import MESSAGE_KINDS, PAGE_MESSAGES, address_of
 from quorate.app.core.records.messages import PAIR_BYTES, Receipt
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Address, BulkStore, Row
-from quorate.app.stores.binding import StoreRecord, check_finished, read_record
+from quorate.app.stores.binding import StoreRecord
 
 __all__ = ["Released", "release_receipts"]
 
@@ -45,10 +44,10 @@ class Released(NamedTuple):
 async def release_receipts(admin: Admin, url: str) -> Released:
     """Let the workers release receipts from now on. Raises Unsupported while an older worker runs."""
     await admin.check_may_write()
-    record = (await read_record(admin.client))[0] or StoreRecord()
-    check_finished(admin.name, record)
+    record = await StoreRecord.read(admin.client)
+    record.check_finished(admin.name)
     guard = FormatGuard(admin.client, admin.watcher)
-    if record.identity.startswith("custom "):
+    if record.is_custom:
         await guard.release_receipts()
         return Released(0, 0, record.shown)
     released = total = 0

@@ -32,17 +32,7 @@ from quorate.app.placement.table import (
     encode_declaration,
 )
 from quorate.app.state.store import BulkStore, Row
-from quorate.app.stores.binding import (
-    CLUSTER,
-    RECORD,
-    StoreRecord,
-    check_finished,
-    find_registration,
-    open_catalog,
-    other_cluster,
-    other_store,
-    read_record,
-)
+from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import InvalidArgument, Rejected
@@ -50,7 +40,7 @@ from quorate.errors import InvalidArgument, Rejected
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog
 
-__all__ = ["Removal", "open_removal", "open_rows"]
+__all__ = ["Removal", "open_removal"]
 
 JOBS: Final = "jobs"
 REMOVING: Final = " (`quorate app remove` has not finished)"
@@ -67,35 +57,16 @@ _COUNTED: Final = {
 @contextlib.asynccontextmanager
 async def open_removal(admin: Admin, url: str, component: str | None, job: str | None) -> AsyncIterator[Removal]:
     """Prepare the removal of a component or a job, or of the whole app if both are None. Nothing is written yet."""
-    record = (await read_record(admin.client))[0] or StoreRecord()
+    record = await StoreRecord.read(admin.client)
     if component is not None or job is not None:
-        check_finished(admin.name, record)
-    is_database = record.identity not in ("", CLUSTER) and not record.identity.startswith("custom ")
+        record.check_finished(admin.name)
+    is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, url if is_database else CLUSTER) as catalog:
         removal = Removal(admin, record, catalog, component, job)
         await removal.check_undeclared()
         if is_database and catalog is None:
-            raise other_store(admin.name, record, StoreRecord().shown)
+            raise record.other_store(admin.name)
         yield removal
-
-
-@contextlib.asynccontextmanager
-async def open_rows(admin: Admin, record: StoreRecord, url: str) -> AsyncIterator[BulkStore]:
-    """Open all rows of an app in the cluster, or in the database at ``url``."""
-    with open_catalog(admin.name, CLUSTER if record.identity == CLUSTER else url) as catalog:
-        if record.identity != CLUSTER and catalog is None:
-            raise other_store(admin.name, record, StoreRecord().shown)
-        yield await _open_store(admin, record, catalog)
-
-
-async def _open_store(admin: Admin, record: StoreRecord, catalog: Catalog | None) -> BulkStore:
-    if catalog is None:
-        daemons = {name for name, value in admin.table.declarations.items() if value.kind.startswith("daemon")}
-        return ClusterRows(admin.client, daemons)
-    registration = await find_registration(catalog, admin.name, record)
-    if registration.cluster not in ("", record.cluster):
-        raise other_cluster(admin.name, catalog)
-    return catalog.open_store(registration, registration.cluster)
 
 
 @final
@@ -110,7 +81,7 @@ class Removal:
         self._catalog = catalog
         self._component = component if job is None else JOBS
         self._job = job
-        self.untouched: Final = record.shown if record.identity.startswith("custom ") else None
+        self.untouched: Final = record.shown if record.is_custom else None
         self.target = f"the app {admin.name}"
         if job is not None:
             self.target = f"the job {job} of {self.target}"
@@ -184,14 +155,16 @@ class Removal:
         if catalog is not None:
             await self._delete_rows()
             await catalog.declare(self._record.cluster, {})
-            await catalog.assign(await find_registration(catalog, admin.name, self._record), "", is_complete=True)
+            await catalog.assign(await self._record.find_registration(catalog), "", is_complete=True)
         first, second = sorted((SECRET, RECORD))  # deleted last, because a retry needs them
         for start, end in ((second + "\0", ""), (first + "\0", second), ("\0", first)):
             await admin.client.delete_range(start, end)
         await admin.client.transaction().then(op.delete(SECRET), op.delete(RECORD)).commit()
 
     async def _open_store(self) -> BulkStore:
-        return await _open_store(self._admin, self._record, self._catalog)
+        if self._catalog is None:
+            return ClusterRows(self._admin.client, self._admin.table.declarations)
+        return await self._record.open_rows(self._catalog)
 
     async def _rows(self, store: BulkStore) -> AsyncIterator[list[Row]]:
         key = None if self._job is None else self._job.encode()

@@ -18,7 +18,7 @@ from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
 from quorate.app.stats.problems import read_problems
 from quorate.app.stats.traffic import Tally, Traffic
-from quorate.app.stores.binding import StoreRecord, read_record
+from quorate.app.stores.binding import StoreRecord
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
 
@@ -69,7 +69,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     """
     shown = "unknown"
     with contextlib.suppress(Unsupported):
-        shown = ((await read_record(admin.client))[0] or StoreRecord()).shown
+        shown = (await StoreRecord.read(admin.client)).shown
     answers = await _examine(admin, seconds)
     verdict = judge(admin.table, answers)
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}

@@ -77,8 +77,7 @@ class StoppedApp:
 
     def rows(self) -> ClusterRows:
         """Return the state in the cluster, which can be written until the record changes."""
-        daemons = {name for name, declaration in self.components.items() if declaration.kind.startswith("daemon")}
-        return ClusterRows(self._client, daemons, op.mod_revision(RECORD) == self._revision)
+        return ClusterRows(self._client, self.components, op.mod_revision(RECORD) == self._revision)
 
     async def begin(self, command: str, components: Mapping[str, Declaration], **changes: Any) -> None:
         """Keep workers from starting until :meth:`finish`, and then make changes to the record."""

@@ -15,19 +15,13 @@ from typing import TYPE_CHECKING, TypeAlias
 from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, write_archive
+from quorate.app.admin.connection import listed
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import FORMAT
 from quorate.app.state.store import BulkStore, Row
-from quorate.app.stores.binding import (
-    CLUSTER,
-    StoreRecord,
-    check_finished,
-    find_registration,
-    other_cluster,
-    other_store,
-)
+from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
 from quorate.limits import SLOTS_MAX
 from quorate.storage.whole_file import whole_file
@@ -65,18 +59,15 @@ class Place:
         """Return the current state of the app. Raises ConfigError if it is in another store."""
         name, record = self.app.name, self.app.record
         if not record.identity:
-            check_finished(name, record)
+            record.check_finished(name)
             raise InvalidArgument(f"app {name!r} has never run in this cluster; `quorate app status` lists the apps")
-        if record.identity.startswith("custom "):
+        if record.is_custom:
             raise Unsupported(f"the app {name} keeps its state in {record.shown}, which this command cannot open")
-        if self.catalog is None:
-            if record.identity != CLUSTER:
-                raise other_store(name, record, self.shown)
-            return self.app.rows()
-        registration = await find_registration(self.catalog, name, record)
-        if registration.cluster not in ("", record.cluster):
-            raise other_cluster(name, self.catalog)
-        return self.catalog.open_store(registration, registration.cluster)
+        if self.catalog is not None:
+            return await record.open_rows(self.catalog)
+        if record.identity != CLUSTER:
+            raise record.other_store(name)
+        return self.app.rows()
 
 
 @dataclass
@@ -96,7 +87,7 @@ class Transfer:
             raise InvalidArgument(f"cannot export to {path}: expected a regular file in an existing directory")
         refusal = Rejected(f"{path} exists: choose another name, or add --replace")
         with whole_file(path, replace=self.may_replace, if_exists=refusal) as temporary:
-            check_finished(source.app.name, source.app.record)
+            source.app.record.check_finished(source.app.name)
             store = await source.open_state()
             expected = await self._measure(store)
             app, pages = source.app, self._pages("copying", store)
@@ -124,7 +115,7 @@ class Transfer:
                 await self._check_equal(source, target)
             return await self._change_slots(target)
         if target.app is not app or app.record.checksum:
-            check_finished(app.name, app.record)
+            app.record.check_finished(app.name)
         store = await source.open_state()
         if target.app is not app and await app.is_same(target.app):
             raise InvalidArgument("--to-url leads to the same cluster, or to a restored snapshot of it: omit --to-url")
@@ -260,12 +251,10 @@ class Transfer:
         return rows
 
     def _resized(self, components: Components) -> Components:
-        sharded = sorted(name for name in components if components[name].kind == "sharded" and name != "jobs")
+        sharded = [name for name in components if components[name].kind == "sharded" and name != "jobs"]
         for name, count in self.slots.items():
             if name not in sharded:
-                raise InvalidArgument(
-                    f"unknown sharded component {name!r}; expected one of {', '.join(sharded) or 'none'}"
-                )
+                raise InvalidArgument(f"unknown sharded component {name!r}; expected one of {listed(sharded)}")
             if not 1 <= count <= SLOTS_MAX:
                 raise InvalidArgument(f"invalid number of slots {count} for {name}: expected 1 to {SLOTS_MAX}")
         return components | {name: replace(components[name], slots=count) for name, count in self.slots.items()}

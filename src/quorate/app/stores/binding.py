@@ -21,7 +21,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.records.slots import Declaration
-from quorate.app.state.store import StateStore
+from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
 from quorate.app.stores.reserve import commit_with_reserve
@@ -31,10 +31,7 @@ from quorate.errors import ConfigError, Unsupported
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog, Registration
 
-__all__ = [
-    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "check_finished", "find_registration", "open_catalog",
-    "open_store", "other_cluster", "other_store", "read_record",
-]  # fmt: skip
+__all__ = ["CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "read_record"]
 
 VARIABLE: Final = "QUORATE_APP_STORE"
 RECORD: Final = "store"
@@ -60,6 +57,50 @@ class StoreRecord(msgspec.Struct, frozen=True):
     checksum: str = ""
     """The checksum of the state before an unfinished change of slots."""
 
+    @staticmethod
+    async def read(client: Client) -> StoreRecord:
+        """Return the record of an app that has run."""
+        return (await read_record(client))[0] or StoreRecord()
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the store is an object of the program, which no command can open."""
+        return self.identity.startswith("custom ")
+
+    def check_finished(self, app: str) -> None:
+        """Raise ConfigError if a command is changing the state, or was interrupted."""
+        if self.unfinished:
+            raise ConfigError(
+                f"`quorate app {self.unfinished}` has not finished for the app {app}: wait for it, or repeat it if it "
+                "was interrupted"
+            )
+
+    def other_store(self, app: str, given: str = "the cluster") -> ConfigError:
+        """Return the error for a store that is not the recorded one."""
+        return ConfigError(
+            f"the app {app} keeps its state in {self.shown}, not in {given}: choose that store with --store, store= or "
+            f"{VARIABLE}, or move the state with `quorate app migrate`"
+        )
+
+    async def find_registration(self, catalog: Catalog) -> Registration:
+        """Return the registration of the app. Raises ConfigError if this is not the recorded database."""
+        registration = await catalog.find()
+        if registration is not None and registration.identity == self.identity:
+            return registration
+        if self.shown != catalog.shown:
+            raise self.other_store(catalog.app, catalog.shown)
+        raise ConfigError(
+            f"the store {catalog.shown} does not have the state of the app {catalog.app} any more: restore the "
+            "database from a backup, or run `quorate app import --replace`"
+        )
+
+    async def open_rows(self, catalog: Catalog) -> BulkStore:
+        """Return all rows in the recorded database. Raises ConfigError if another cluster uses them."""
+        registration = await self.find_registration(catalog)
+        if registration.cluster not in ("", self.cluster):
+            raise _other_cluster(catalog)
+        return catalog.open_store(registration, registration.cluster)
+
 
 class Binding(NamedTuple):
     """An open store, and the record under which a worker opened it."""
@@ -84,8 +125,8 @@ class Binding(NamedTuple):
 
         A migration changes the record first and looks for workers next, so one of the two always notices the other.
         """
-        record = (await read_record(self.client))[0] or StoreRecord()
-        check_finished(self.app, record)
+        record = await StoreRecord.read(self.client)
+        record.check_finished(self.app)
         if record != self.record:
             raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
         if self.failover is not None:
@@ -106,20 +147,21 @@ async def open_store(
     if not isinstance(target, str) and not all(hasattr(target, name) for name in ("take", "load", "commit")):
         raise ConfigError(f"invalid store of type {type(target).__name__}: expected a URL or a StateStore")
     record = (await read_record(client))[0] or (StoreRecord() if has_run else None)
-    check_finished(app, record)
+    if record is not None:
+        record.check_finished(app)
     with open_catalog(app, target if isinstance(target, str) else CLUSTER) as catalog:
         if catalog is None:
             store = ClusterStore(client) if isinstance(target, str) else target
             wanted = _describe(store)
             record = record or await _record_first(client, app, wanted)
             if record.identity != wanted.identity:
-                raise other_store(app, record, wanted.shown)
+                raise record.other_store(app, wanted.shown)
             yield Binding(store, client, app, record)
             return
-        record = record or await _register_first(client, app, catalog)
-        registration = await find_registration(catalog, app, record)
+        record = record or await _register_first(client, catalog)
+        registration = await record.find_registration(catalog)
         if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
-            raise other_cluster(app, catalog)
+            raise _other_cluster(catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         await catalog.upgrade()
         postgres = catalog.open_store(registration, record.cluster)
@@ -158,41 +200,11 @@ async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
 
 
-async def find_registration(catalog: Catalog, app: str, record: StoreRecord) -> Registration:
-    """Return the registration of an app. Raises ConfigError if this is not the recorded database."""
-    registration = await catalog.find()
-    if registration is not None and registration.identity == record.identity:
-        return registration
-    if record.shown != catalog.shown:
-        raise other_store(app, record, catalog.shown)
-    raise ConfigError(
-        f"the store {catalog.shown} does not have the state of the app {app} any more: restore the database from a "
-        "backup, or run `quorate app import --replace`"
-    )
-
-
-def check_finished(app: str, record: StoreRecord | None) -> None:
-    """Raise ConfigError if a command is changing the state, or was interrupted."""
-    if record is not None and record.unfinished:
-        raise ConfigError(
-            f"`quorate app {record.unfinished}` has not finished for the app {app}: wait for it, or repeat it if it "
-            "was interrupted"
-        )
-
-
-def other_store(app: str, record: StoreRecord, given: str) -> ConfigError:
-    """Return the error for a store that is not the recorded one."""
-    return ConfigError(
-        f"the app {app} keeps its state in {record.shown}, not in {given}: choose that store with --store, store= or "
-        f"{VARIABLE}, or move the state with `quorate app migrate`"
-    )
-
-
-def other_cluster(app: str, catalog: Catalog) -> ConfigError:
+def _other_cluster(catalog: Catalog) -> ConfigError:
     """Return the error for a database that another cluster uses."""
     return ConfigError(
-        f"the state of the app {app} in {catalog.shown} belongs to another cluster: use another schema, or stop that "
-        f"cluster's workers and run `quorate app adopt {app}`"
+        f"the state of the app {catalog.app} in {catalog.shown} belongs to another cluster: use another schema, or "
+        f"stop that cluster's workers and run `quorate app adopt {catalog.app}`"
     )
 
 
@@ -209,16 +221,16 @@ async def _record_first(client: Client, app: str, wanted: StoreRecord) -> StoreR
     if await commit_with_reserve(transaction):
         return wanted
     record = (await read_record(client))[0] or await _record_first(client, app, wanted)
-    check_finished(app, record)
+    record.check_finished(app)
     return record
 
 
-async def _register_first(client: Client, app: str, catalog: Catalog) -> StoreRecord:
+async def _register_first(client: Client, catalog: Catalog) -> StoreRecord:
     registration = await catalog.register()
     if registration.cluster and (await read_record(client))[0] is None:
-        raise other_cluster(app, catalog)
+        raise _other_cluster(catalog)
     wanted = StoreRecord(identity=registration.identity, shown=catalog.shown, cluster=secrets.token_hex(16))
-    return await _record_first(client, app, wanted)
+    return await _record_first(client, catalog.app, wanted)
 
 
 async def _check_epochs(client: Client, app: str, highest_epoch: int) -> None:

@@ -20,7 +20,7 @@ import functools
 import logging
 import re
 import struct
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from typing import Any, Final, TypeAlias, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
@@ -29,7 +29,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
-from quorate.app.core.records.slots import Slot, SlotId, claim_key
+from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward
@@ -315,12 +315,12 @@ class ClusterStore(BaseClusterStore):
 class ClusterRows:
     """The same rows as a :class:`BulkStore`. It writes only while the conditions in ``fence`` hold.
 
-    ``daemons`` are the components whose slots are names, even if they look like numbers.
+    ``declarations`` tell it the daemons, whose slots are names even if they look like numbers.
     """
 
-    def __init__(self, client: Client, daemons: set[str], *fence: op.Condition) -> None:
+    def __init__(self, client: Client, declarations: Mapping[str, Declaration], *fence: op.Condition) -> None:
         self._client = client
-        self._daemons = daemons
+        self._daemons = {name for name, declaration in declarations.items() if declaration.kind.startswith("daemon")}
         self._fence = fence
 
     async def dump(self) -> AsyncIterator[list[Row]]:

@@ -40,7 +40,7 @@ class Catalog:
     def __init__(self, url: str, app: str) -> None:
         self._database = Database(parse_url(url))
         self.shown: Final = self._database.url.shown
-        self._app = app
+        self.app: Final = app
 
     def close(self) -> None:
         """Close the connections, also those of the stores that were opened here."""
@@ -67,7 +67,7 @@ class Catalog:
         if not may_be_renamed and (former := await self._former_name()):
             raise ConfigError(
                 f"the schema of the store {self.shown} was renamed, and its functions would still act on the schema "
-                f"{former}: rename it back, or run `quorate app adopt {self._app} --renamed`"
+                f"{former}: rename it back, or run `quorate app adopt {self.app} --renamed`"
             )
         return True
 
@@ -117,7 +117,7 @@ class Catalog:
     async def find(self) -> Registration | None:
         """Return the registration, or None. Writes nothing."""
         query = "SELECT app, identity, cluster, is_complete, components FROM {schema}.quorate_apps WHERE name = $1"
-        if not await self._has_tables() or not (rows := await self._database.fetch(query, self._app)):
+        if not await self._has_tables() or not (rows := await self._database.fetch(query, self.app)):
             return None
         return Registration._make((*rows[0][:4], msgspec.json.decode(rows[0][4], type=dict[str, Declaration])))
 
@@ -131,7 +131,7 @@ class Catalog:
                     raise
         query = f"INSERT INTO {{schema}}.quorate_apps (name, identity) SELECT $1, $2 {_DURABLY} ON CONFLICT DO NOTHING"
         while (registration := await self.find()) is None:
-            await self._database.fetch(query, self._app, secrets.token_hex(16))
+            await self._database.fetch(query, self.app, secrets.token_hex(16))
         return registration
 
     async def claim(self, cluster: str) -> str:
@@ -139,7 +139,7 @@ class Catalog:
         [(owner,)] = await self._database.fetch(
             f"UPDATE {{schema}}.quorate_apps SET cluster = coalesce(nullif(cluster, ''), $2) {_DURABLY} "
             "WHERE name = $1 RETURNING cluster",
-            self._app, cluster,
+            self.app, cluster,
         )  # fmt: skip
         return str(owner)
 
@@ -154,7 +154,7 @@ class Catalog:
         await self._database.fetch(
             f"UPDATE {{schema}}.quorate_apps SET components = $3, is_complete = true {_DURABLY} "
             "WHERE name = $1 AND cluster = $2",
-            self._app, cluster, msgspec.json.encode(components).decode(),
+            self.app, cluster, msgspec.json.encode(components).decode(),
         )  # fmt: skip
 
     async def highest_epoch(self, registration: Registration) -> int:
