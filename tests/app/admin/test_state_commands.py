@@ -16,7 +16,7 @@ from app.support.apps import admin_app
 from app.support.apps.admin_app import Account, Card
 from cli.running import PATIENCE, until
 from quorate.app import Retry, running
-from quorate.app.admin import handler, requests
+from quorate.app.admin import requests
 from quorate.app.delivery import outbox
 from quorate.app.sync import SyncRunning
 from quorate.app.transport import connection
@@ -154,7 +154,7 @@ def test_conditional_change_keeps_the_write_of_a_running_call(worker, shell):
 
 
 def test_owner_that_knows_no_conditions_writes_nothing(worker, shell, monkeypatch):
-    monkeypatch.setattr(handler, "Request", requests.Load | requests.ParseKey | requests.Write)  # as in 0.2
+    monkeypatch.setattr(requests, "Request", requests.Load | requests.ParseKey | requests.Write)  # as in 0.2
     shell.run("state set bank Account anna 1")
     assert "needs Quorate 0.3" in shell.run("state set bank Account anna 2 --if-value 1", code=1).stderr
     assert shell.json("state get bank Account anna")["value"] == 1

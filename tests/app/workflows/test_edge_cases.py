@@ -10,9 +10,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, Rejected
-from quorate.app.admin.erase import serve_erasing
-from quorate.app.admin.requests import Erase
-from quorate.app.state.store import Address
+from quorate.app.admin.handler import erase_key
 from quorate.app.workflows import attempts, stored
 from quorate.app.workflows.driver import Driver
 
@@ -126,7 +124,7 @@ async def test_operator_erases_a_run_only_after_its_end(world):
     async def erase():
         host = world.rig.running.host
         owned = host.owned["Flow", child.slot]
-        await serve_erasing(host, owned, Erase(Address("Flow", child.slot, b"child")), time.monotonic() + PATIENCE)
+        await erase_key(host, owned, b"child", time.monotonic() + PATIENCE)
 
     child = await world.run(lambda self, input: self.go.wait(), "child")
     parent = await world.run(lambda self, input: world.Flow.at("child").result())

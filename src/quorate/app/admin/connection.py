@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.admin.requests import Erase, Release, Request, Settle, Write
+from quorate.app.admin.requests import Change, Request
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.failures import decode_error
@@ -143,7 +143,7 @@ class Admin:
                 break
         raise answered or NoWorker(f"no worker of the app {self.name} answers: {reason}")
 
-    async def change(self, request: Write | Settle | Erase | Release) -> Any:
+    async def change(self, request: Change) -> Any:
         """Send a change to the owner of its key. Retries only if the change certainly was not applied."""
         await self.check_may_write()
         address, deadline = request.address, time.monotonic() + self.timeout

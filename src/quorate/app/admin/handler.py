@@ -16,27 +16,12 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.admin.erase import serve_erasing
-from quorate.app.admin.requests import (
-    Entries,
-    Erase,
-    Examine,
-    Keys,
-    Load,
-    Measure,
-    ParseKey,
-    Release,
-    Request,
-    Scan,
-    Settle,
-    Write,
-    WriteIf,
-    digest_of,
-)
+from quorate.app.admin import requests
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call, Reply, SendAnswer
 from quorate.app.delivery.dispatcher import Dispatcher
+from quorate.app.delivery.receipts import release_unnamed
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.requests import Prepare, Reindex
 from quorate.app.indexes.writer import IndexWriter
@@ -46,12 +31,14 @@ from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.results import make_room
+from quorate.app.state.runs import is_open_run
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
-__all__ = ["RequestHandler", "parse_key"]
+__all__ = ["RequestHandler", "erase_key", "parse_key"]
 
 WAITING_SHARE: Final = 0.8
 """The share of its timeout that a change may spend waiting. The rest is for the commit, or for a definite refusal."""
@@ -90,29 +77,31 @@ class RequestHandler:
         else:
             answer(Reply(call.id, msgspec.Raw(msgspec.msgpack.encode(result))))
 
-    async def _serve(self, request: Request, start_by: float) -> object:
+    async def _serve(self, request: requests.Request, start_by: float) -> object:
         match request:
-            case Load(address):
+            case requests.Load(address):
                 return await self._store.load(address)
-            case Scan(address, kind, start, end, limit):
+            case requests.Scan(address, kind, start, end, limit):
                 return await self._store.scan(address, kind, start, end, limit)
-            case Keys(component, start, limit):
+            case requests.Keys(component, start, limit):
                 return await self._store.keys(component, start, limit)
-            case Entries(component, listed, of, after, limit):
+            case requests.Entries(component, listed, of, after, limit):
                 return await self._store.entries(component, listed, of, after, limit)
-            case ParseKey(component, text):
+            case requests.ParseKey(component, text):
                 return parse_key(self._host.definitions[component], text)
-            case Measure():
+            case requests.Measure():
                 return Traffic(self._meter.report(), self._host.active)
-            case Examine(for_app):
+            case requests.Examine(for_app):
                 return await self._monitor.report(start_by, for_app=for_app)
-            case Settle(address, name):
+            case requests.Settle(address, name):
                 owned = self._owned(address)
                 async with self._dispatcher.hold((owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
-            case Erase(address) | Release(address):
-                return await serve_erasing(self._host, self._owned(address), request, start_by)
-            case Write(address):
+            case requests.Erase(address):
+                return await erase_key(self._host, self._owned(address), address.key, start_by)
+            case requests.Release(address):
+                return await _release(self._owned(address), request)
+            case requests.Write(address):
                 owned = self._owned(address)
                 write = functools.partial(self._write, owned, request)
                 await self._host.between_instances(owned, address.key, write, start_by)
@@ -139,10 +128,10 @@ class RequestHandler:
         with contextlib.closing(owned.open(address.key)) as state:
             yield state
 
-    async def _write(self, owned: OwnedSlot, request: Write) -> None:
+    async def _write(self, owned: OwnedSlot, request: requests.Write) -> None:
         with self._open(owned, request.address) as state:
             await state.load()
-            if isinstance(request, WriteIf):
+            if isinstance(request, requests.WriteIf):
                 await _check_unchanged(state, owned.definition, request)
             if request.map is None:
                 if request.value is not None:
@@ -161,7 +150,7 @@ class RequestHandler:
             self._host.environment.problems.remove(owned, request.address.key, "on_activate")
             _log.warning("an operator has changed the state of %s", state.shown)
 
-    async def _settle(self, owned: OwnedSlot, request: Settle) -> int:
+    async def _settle(self, owned: OwnedSlot, request: requests.Settle) -> int:
         with self._open(owned, request.address) as state:
             names, count, step = (request.name, *request.more), 0, max(self._store.entries_max // 2, 1)
             for start in range(0, len(names), step):
@@ -192,12 +181,38 @@ class RequestHandler:
             return count
 
 
-async def _check_unchanged(state: KeyState, definition: Definition, request: WriteIf) -> None:
+async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -> None:
+    """Erase a key between two of its instances."""
+
+    async def erase() -> None:
+        if owned.closing:
+            raise Moved(f"the slot of {owned.definition.name} is moving; try again")
+        with contextlib.closing(owned.open(key)) as state:
+            if hasattr(owned.definition.cls, "__quorate_program__") and await is_open_run(state):
+                raise Rejected(  # its parents would wait forever
+                    f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
+                    "`quorate app runs` first"
+                )
+            await StateView(state, owned.definition).erase()
+        host.environment.problems.remove(owned, key, "on_activate")
+        _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
+
+    await host.between_instances(owned, key, erase, start_by)
+
+
+async def _release(owned: OwnedSlot, request: requests.Release) -> int:
+    if not owned.state.storage.formats.releases_receipts:
+        raise Moved("this worker has not learned yet that receipts are released; try again")
+    with contextlib.closing(owned.open(request.address.key)) as state:
+        return sum(await gather_all(release_unnamed(state, *receipt) for receipt in request.receipts))
+
+
+async def _check_unchanged(state: KeyState, definition: Definition, request: requests.WriteIf) -> None:
     if request.map is None or request.item is None:
         stored = next(iter(state.latest.value), None)
     else:
         stored = await StateView(state, definition).map(request.map, msgspec.Raw).get(request.item)
-    if digest_of(stored) != request.digest:
+    if requests.digest_of(stored) != request.digest:
         raise Rejected(
             f"a call or on_deactivate() has just changed the state of {state.shown}, so nothing was written: read it "
             "again with `quorate app state get`"
@@ -208,9 +223,9 @@ async def _find_message(state: KeyState, name: bytes) -> Entry | None:
     return await state.get("failed", name) or await state.get("message", name)
 
 
-def _decode(data: bytes) -> Request:
+def _decode(data: bytes) -> requests.Request:
     try:
-        request: Request = msgspec.msgpack.decode(data, type=Request)
+        request: requests.Request = msgspec.msgpack.decode(data, type=requests.Request)
     except msgspec.DecodeError as error:
         raise Unsupported(f"this worker does not know the request ({error}): upgrade it") from None
     return request

@@ -9,7 +9,7 @@ from typing import TypeAlias, TypeVar, final
 import msgspec
 
 from quorate.app.admin.connection import Admin, NoWorker
-from quorate.app.admin.requests import Entries, Keys, Load, Request, Scan
+from quorate.app.admin.requests import Entries, Keys, Load, Read, Scan
 from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row, StateStore
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
@@ -27,7 +27,7 @@ class WorkerReader:
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
 
-    async def _ask(self, request: Request, result: type[T]) -> T:
+    async def _ask(self, request: Read, result: type[T]) -> T:
         try:
             return await self._admin.ask_any(request, result)
         except NoWorker as error:

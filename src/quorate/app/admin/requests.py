@@ -14,8 +14,8 @@ from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 
 __all__ = [
-    "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "Release", "Request", "Scan", "Settle",
-    "Write", "WriteIf", "digest_of",
+    "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "Read", "Release", "Request",
+    "Scan", "Settle", "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
 
@@ -125,18 +125,7 @@ class Release(msgspec.Struct, tag=True):
     """For each receipt: its pair, its value, and its sender if the sender still has messages of the pair."""
 
 
-Request: TypeAlias = (
-    Erase
-    | Release
-    | Load
-    | Scan
-    | Keys
-    | Entries
-    | ParseKey
-    | Measure
-    | Examine
-    | Write
-    | WriteIf
-    | Settle
-    | IndexRequest
-)
+Read: TypeAlias = Load | Scan | Keys | Entries
+Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
+"""Only the owner of the key answers these."""
+Request: TypeAlias = Read | Change | ParseKey | Measure | Examine | IndexRequest

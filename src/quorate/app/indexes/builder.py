@@ -29,6 +29,7 @@ from quorate.app.placement.table import WORKERS, Worker
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import Moved, QuorateError, Unsupported
 
 __all__ = ["Builder"]
@@ -215,9 +216,5 @@ class Builder:
         return misfits, any(answer.has_calls for answer in answers)
 
     async def _ask_each(self, requests: dict[str, Any], result: Any) -> list[Any]:
-        asking = (self._index_client.ask(name, request, result, REQUEST_SECONDS) for name, request in requests.items())
-        answers = await asyncio.gather(*asking, return_exceptions=True)
-        for answer in answers:
-            if isinstance(answer, BaseException):
-                raise answer
-        return answers
+        ask = self._index_client.ask
+        return await gather_all(ask(name, request, result, REQUEST_SECONDS) for name, request in requests.items())

@@ -1,14 +1,14 @@
-"""``wait_for()`` as in Python 3.12. In earlier versions it loses a cancellation that arrives together with the result,
-so that a loop around it never ends."""
+"""Ways to wait that asyncio lacks. Before Python 3.12, its ``wait_for()`` loses a cancellation that arrives together
+with the result, so that a loop around it never ends."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Coroutine, Iterable
+from typing import Any, TypeVar, cast
 
-__all__ = ["wait_for"]
+__all__ = ["gather_all", "wait_for"]
 
 T = TypeVar("T")
 
@@ -36,3 +36,12 @@ else:
         await asyncio.wait([task])
         if not task.cancelled():
             task.exception()  # marks it as retrieved
+
+
+async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+    """Return all results. Raises the first error only when all have ended, so that no work is left running."""
+    outcomes = await asyncio.gather(*awaitables, return_exceptions=True)
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException):
+            raise outcome
+    return cast("list[T]", outcomes)
