@@ -27,10 +27,10 @@ except ImportError as error:
 from quorate.app.application import App
 from quorate.app.jobs.job import Run
 from quorate.app.model.component import Component
+from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
-from quorate.app.model.headers import headers
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream

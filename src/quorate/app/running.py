@@ -33,11 +33,9 @@ from quorate.app.delivery.orphans import OrphanFinder
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.reminders import Reminders
-from quorate.app.health import checks, reachability
-from quorate.app.health.checks import KeyChecks, warn_undeclared
+from quorate.app.health import checks
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
-from quorate.app.health.reachability import ReachabilityProbe
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
@@ -291,14 +289,14 @@ class Running:
         stack.push_async_callback(self.membership.stop, self._stop_seconds)
         stack.callback(monitor.close)
         metrics_file = stack.enter_context(contextlib.closing(MetricsFile(self.app.name)))
-        probe, known = ReachabilityProbe(table, peers, problems), {"jobs", *definitions}
+        probe, known = checks.ReachabilityProbe(table, peers, problems), {"jobs", *definitions}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
         reconsider = self.membership.reconsider
         for task in (
             tasks.start(topics.handle()),
-            tasks.repeat(lambda: probe.probe(self.name), after=reachability.PROBE_SECONDS),
-            tasks.repeat(KeyChecks(host).update_problems, after=checks.PAUSE_SECONDS),
-            tasks.repeat(lambda: warn_undeclared(self.app.name, table, known)),
+            tasks.repeat(lambda: probe.probe(self.name), after=checks.PROBE_SECONDS),
+            tasks.repeat(checks.KeyChecks(host).update_problems, after=checks.PAUSE_SECONDS),
+            tasks.repeat(lambda: checks.warn_undeclared(self.app.name, table, known)),
             tasks.repeat(dispatcher.report_stalls),
             tasks.repeat(lambda: orphans.update(self.name, host.orphans, reconsider), wake=orphans.changed),
             tasks.repeat(lambda: monitor.update(self.name)),
@@ -351,7 +349,7 @@ class Running:
 
         Only components that define :meth:`Component.health` are asked.
         """
-        return {} if self.host is None else await KeyChecks(self.host).ask_all()
+        return {} if self.host is None else await checks.KeyChecks(self.host).ask_all()
 
     async def wait_for_signal(self) -> signal.Signals:
         """Wait for SIGTERM or SIGINT. Leaving the block of ``app.run()`` afterwards hands all slots over."""

@@ -13,7 +13,7 @@ from app.support.fault_rig import Counter, Gate, ignore_unaccepted_sockets, rigg
 from quorate import LimitExceeded, QuorateError
 from quorate.app.core import _core
 from quorate.app.delivery import dispatcher
-from quorate.app.health import reachability
+from quorate.app.health import checks
 from quorate.app.stores import reserve
 
 
@@ -177,7 +177,7 @@ async def test_worker_starts_reads_and_deletes_in_a_full_store(rig, idempotent, 
 @ignore_unaccepted_sockets()
 @rigged
 async def test_status_shows_a_worker_whose_port_is_unreachable(rig):
-    rig.monkeypatch.setattr(reachability, "PROBE_SECONDS", 0.3)
+    rig.monkeypatch.setattr(checks, "PROBE_SECONDS", 0.3)
 
     @rig.app.sharded(slots=1)
     class Cart(Counter): ...

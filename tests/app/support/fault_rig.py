@@ -19,7 +19,7 @@ import quorate.app as q
 from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
 from quorate.app.delivery import outbox, scheduler
-from quorate.app.health import reachability
+from quorate.app.health import checks
 from quorate.app.placement import membership, plan
 from quorate.app.runtime import host
 from quorate.app.stats import problems
@@ -36,7 +36,7 @@ def adjust_pauses(monkeypatch):
     """Make workers retry, report and deactivate sooner, and open no connections that a test has not caused."""
     monkeypatch.setattr(plan, "JOIN_PAUSE_SECONDS", 0.005)
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", PATIENCE / 2)  # longer, for slow machines
-    monkeypatch.setattr(reachability, "PROBE_SECONDS", 3600)
+    monkeypatch.setattr(checks, "PROBE_SECONDS", 3600)
     monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)

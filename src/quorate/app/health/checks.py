@@ -1,4 +1,4 @@
-"""Calls ``health()`` of the active keys, and finds stored components that no worker declares."""
+"""A worker's periodic checks: ``health()`` of its keys, the address of another worker, and undeclared components."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ import logging
 from typing import Final, final
 
 from quorate.app.model.component import Component
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import Table, Worker
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import run_standalone
-from quorate.app.stats.problems import describe_error
+from quorate.app.stats.problems import Problems, describe_error
+from quorate.app.transport.peers import Peers
+from quorate.errors import Unreachable
 
-__all__ = ["KeyChecks", "warn_undeclared"]
+__all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 
 PAUSE_SECONDS: Final = 5.0
+PROBE_SECONDS: Final = 1.0
 HEALTH_SECONDS: Final = 5.0
 BATCH_KEYS: Final = 100
 BATCH_SECONDS: Final = 0.1
@@ -78,6 +81,37 @@ class KeyChecks:
         if activation in self._failing:
             self._failing.remove(activation)
             self._problems.remove(activation.owned, activation.key, "health")
+
+
+@final
+class ReachabilityProbe:
+    """Finds workers that hold their slots although no caller can reach them.
+
+    Each worker tries the address of the next one in the order of their names, so the work does not grow with their
+    number. A single worker tries its own address.
+    """
+
+    def __init__(self, table: Table, peers: Peers, problems: Problems) -> None:
+        self._table = table
+        self._peers = peers
+        self._problems = problems
+        self._suspect: Worker | None = None
+
+    async def probe(self, own_name: str) -> float:
+        """Try the next worker. Returns when to repeat that."""
+        is_encrypted = self._peers.encryption is not None
+        workers = [worker for worker in self._table.workers.values() if worker.encrypted == is_encrypted]
+        if neighbor := min(workers, key=lambda worker: (worker.name <= own_name, worker.name), default=None):
+            try:
+                await self._peers.probe(neighbor.name, neighbor.address)
+            except Unreachable as error:
+                if self._suspect == neighbor:  # one failure may be a worker that is just leaving
+                    self._problems.set_unreachable(neighbor.name, str(error))
+                self._suspect = neighbor
+            else:
+                self._suspect = None
+                self._problems.set_unreachable(None)
+        return PROBE_SECONDS
 
 
 def warn_undeclared(app: str, table: Table, known: set[str]) -> float:

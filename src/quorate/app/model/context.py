@@ -1,21 +1,31 @@
-"""The context of running user code: its app, and what it shares with the calls that it makes."""
+"""The context of running user code: its app, and what it shares with the calls that it makes, such as headers."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.app.core._core import Context, current
+from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
+from quorate.errors import InvalidArgument, LimitExceeded
 
-__all__ = ["MAYBE", "Context", "Runtime", "current"]
+__all__ = ["MAYBE", "Context", "Runtime", "current", "headers"]
 
 MAYBE: Final = "?"
 """Marks a component in a call chain that might not be waiting for the call, because a separate task made the call."""
+HEADERS_MAX: Final = 64
+HEADER_BYTES_MAX: Final = 8192
+"""The size of all names and values together."""
+TRACE_HEADERS: Final = ("traceparent", "tracestate", "baggage")
+TRACE_BYTES_MAX: Final = 16384
+"""Trace headers have a separate limit, because the W3C allows 8,192 bytes of baggage alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,3 +40,45 @@ class Runtime:
     """Creates the references that ``at()`` returns."""
     search: Callable[[Any, Any], Awaitable[Any]]
     """Sends a request of ``model/search.py`` to a worker, and returns the answer as the given type."""
+
+
+@contextlib.contextmanager
+def headers(**values: str) -> Iterator[Mapping[str, str]]:
+    """Add headers to the calls and messages of a block, and yield all headers that are in effect.
+
+    Headers are short strings that travel with calls, nested calls and messages.
+
+    >>> with headers(request_id="r1"), headers(user="anna") as current:
+    ...     dict(current)
+    {'request_id': 'r1', 'user': 'anna'}
+
+    Raises InvalidArgument if a value is not text, and LimitExceeded beyond 64 headers or 8,192 bytes. The headers of
+    a trace do not count toward that.
+    """
+    merged = {**(current_headers.get() or {}), **values}
+    if values:  # reading never fails, although a propagator may have exceeded the limit
+        trace: dict[str, str] = {name: merged[name] for name in TRACE_HEADERS if name in merged}
+        _check_size({name: value for name, value in merged.items() if name not in trace}, HEADER_BYTES_MAX)
+        if not trace.keys().isdisjoint(values):
+            _check_size(trace, TRACE_BYTES_MAX)
+    token = current_headers.set(merged)
+    try:
+        yield MappingProxyType(merged)
+    finally:
+        current_headers.reset(token)
+
+
+def _check_size(values: Mapping[str, str], bytes_max: int) -> None:
+    size = sum(_size(name, value) for name, value in values.items())
+    if size > bytes_max or len(values) > HEADERS_MAX:
+        raise LimitExceeded(
+            f"the headers are too large ({len(values)} with {size} bytes): at most {HEADERS_MAX} with "
+            f"{bytes_max} bytes fit; pass large values as arguments"
+        )
+
+
+def _size(name: str, value: str) -> int:
+    try:
+        return len((name + value).encode())
+    except (TypeError, UnicodeError):
+        raise InvalidArgument(f"invalid header {name!r}: expected text that UTF-8 can encode, not {value!r}") from None

@@ -39,7 +39,7 @@ POLL_SECONDS: Final = 1.0
 
 @final
 class FormatGuard:
-    """Enables the features of a format when all workers know it. This is the ``Formats`` of ``state/formats.py``."""
+    """Enables the features of a format when all workers know it. This is the ``Formats`` of ``state/key.py``."""
 
     def __init__(self, client: Client, watcher: TableWatcher) -> None:
         self._client = client

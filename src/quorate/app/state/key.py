@@ -14,7 +14,7 @@ import secrets
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeVar, final
+from typing import Final, Protocol, TypeVar, final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
 from quorate.app.state.changes import BUNDLE, Changes
-from quorate.app.state.formats import Formats
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.app.state.write_time import note_write
@@ -49,6 +48,34 @@ PAGE_ENTRIES: Final = 100
 T = TypeVar("T")
 
 _log = logging.getLogger("quorate.app")
+
+
+class Formats(Protocol):
+    """The features that are enabled in an app, so that no worker can misread them; see ``placement/formats.py``."""
+
+    @property
+    def is_newest(self) -> bool:
+        """Whether heads of format 3 may be written."""
+
+    @property
+    def releases_receipts(self) -> bool:
+        """Whether messages name their senders, and receipts are deleted."""
+
+    @property
+    def is_ready_for_messages(self) -> bool:
+        """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
+
+    def locate(self, address: Address) -> Address:
+        """Return a stored address with its current slot."""
+
+    async def require(self, feature: str, format: int = 2) -> None:
+        """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
+
+    async def release_receipts(self) -> None:
+        """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
+
+    async def prepare_message(self) -> None:
+        """Decide whether a new app releases receipts. This precedes its first message."""
 
 
 @dataclass(frozen=True, slots=True)
