@@ -32,7 +32,7 @@ from quorate.app.model.resources import Lifespan, Provided
 from quorate.app.model.topics import Subscription
 from quorate.app.placement.certificates import replace_certificate
 from quorate.app.placement.table import Worker
-from quorate.app.running import Running, Target, check_labels
+from quorate.app.running import Running, Target, WorkerOptions, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.component import define_workflow, find_runs
@@ -265,11 +265,8 @@ class App:
         with a prefix: ``@app.on("prices/*")``. Parameters after the first receive resources."""
 
         def decorate(function: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
-            self.subscriptions.append(
-                Subscription(
-                    topic, Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec, sent=1)
-                )
-            )
+            method = Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec, sent=1)
+            self.subscriptions.append(Subscription(topic, method))
             return function
 
         return decorate
@@ -411,14 +408,11 @@ class App:
         )
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
-        return Running(
-            self, target, worker=worker, listen=listen, advertise=advertise, provide=provide, ttl=ttl,
-            stop_seconds=stop_seconds, store=store,
-        )  # fmt: skip
+        return Running(self, target, WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store))
 
     def connect(self, target: Target = None) -> Running:
         """Call components from a process that hosts none: ``async with app.connect("quorate://h1:7400")``."""
-        return Running(self, target, worker=None)
+        return Running(self, target, None)
 
     def connect_sync(self, target: str | None = None) -> SyncRunning:
         """Do the same as :meth:`connect` for programs without an event loop, with a loop in a thread of its own.

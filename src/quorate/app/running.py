@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import inspect
 import math
@@ -12,8 +11,8 @@ import signal
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from types import TracebackType
-from typing import Any, Final, Protocol, final
+from contextlib import AsyncExitStack, closing
+from typing import Any, Final, NamedTuple, Protocol, final
 
 import msgspec
 
@@ -70,7 +69,7 @@ from quorate.app.workflows.engine import Engine, programs_of
 from quorate.app.workflows.stuck import count_stuck_runs
 from quorate.errors import ConfigError
 
-__all__ = ["Running", "Target"]
+__all__ = ["Running", "Target", "WorkerOptions"]
 
 Target = str | aio.Client | aio.Node | threaded.Node | None
 
@@ -91,23 +90,23 @@ class Blueprint(Protocol):
     _running: list[Running]
 
 
+class WorkerOptions(NamedTuple):
+    """The arguments of :meth:`App.run`. Durations are in seconds."""
+
+    worker: Worker
+    listen: str | None
+    advertise: str | None
+    provide: Provided
+    ttl: float | None
+    stop_seconds: float
+    store: str | StateStore | None
+
+
 @final
 class Running:
     """The result of ``app.run()`` and ``app.connect()``. Enter it with ``async with``."""
 
-    def __init__(
-        self,
-        app: Blueprint,
-        target: Target,
-        *,
-        worker: Worker | None,
-        listen: str | None = None,
-        advertise: str | None = None,
-        provide: Provided = (),
-        ttl: float | None = None,
-        stop_seconds: float = 30.0,
-        store: str | StateStore | None = None,
-    ) -> None:
+    def __init__(self, app: Blueprint, target: Target, options: WorkerOptions | None) -> None:
         self.app: Final = app
         self.process: Final = os.getpid()
         self.clock = Clock()
@@ -117,17 +116,12 @@ class Running:
         self.reconnect: Callable[[], Running] | None = None
         """Returns the replacement of this object in the child of a fork."""
         self._is_entered = False
-        self._store = store
         self._target = target
-        self._worker = worker
-        self._listen = listen
-        self._advertise = advertise
+        self._options = options
         self.resources: Final = Resources()
-        self.resources.add(provide)
+        self.resources.add(() if options is None else options.provide)
         self._attributes: dict[Definition, dict[str, object]] = {}
-        self._ttl = ttl
-        self._stop_seconds = stop_seconds
-        self._stack = contextlib.AsyncExitStack()
+        self._stack = AsyncExitStack()
         self.host: Host | None = None
         self.monitor: HealthMonitor | None = None
         self.indexes: IndexWriter | None = None
@@ -140,7 +134,7 @@ class Running:
     # Start and stop
 
     async def __aenter__(self) -> Running:
-        async with contextlib.AsyncExitStack() as stack:
+        async with AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             threads = ThreadPoolExecutor(THREADS * shares, thread_name_prefix=f"{self.app.name}-handler")
@@ -171,10 +165,10 @@ class Running:
             # Hooks may use the app while the worker starts and stops. Otherwise, App.running prefers the last entry.
             self.app._running.insert(0, self)
             stack.callback(self.app._running.remove, self)
-            if self._worker is not None:
+            if self._options is not None:
                 for lifespan in self.lifespans:
                     await lifespan.enter(self.resources, stack)
-                await self._serve(self._worker, secret, peers, stack)
+                await self._serve(self._options, secret, peers, stack)
             self.app._running.append(self)
             stack.callback(self._step_back)
             self.app._running.remove(self)
@@ -187,7 +181,7 @@ class Running:
         self.app._running.remove(self)
         self.app._running.insert(0, self)
 
-    async def _connect(self, stack: contextlib.AsyncExitStack) -> aio.Client:
+    async def _connect(self, stack: AsyncExitStack) -> aio.Client:
         if isinstance(self._target, aio.Client):
             return self._target
         if isinstance(self._target, (aio.Node, threaded.Node)):
@@ -205,17 +199,12 @@ class Running:
             assert row is not None, "it was just written"
         return row.value
 
-    async def _serve(self, worker: Worker, secret: bytes, peers: Peers, stack: contextlib.AsyncExitStack) -> None:
+    async def _serve(self, options: WorkerOptions, secret: bytes, peers: Peers, stack: AsyncExitStack) -> None:
         definitions, table = self.app.definitions, self.watcher.table
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
+        has_run, combined = bool(table.declarations), declarations | table.declarations
         binding = await stack.enter_async_context(
-            open_store(
-                self.client,
-                self.app.name,
-                self._store,
-                has_run=bool(table.declarations),
-                declarations=declarations | table.declarations,
-            )
+            open_store(self.client, self.app.name, options.store, has_run=has_run, declarations=combined)
         )
         self.store = binding.store
         guard, is_external = FormatGuard(self.client, self.watcher), not isinstance(self.store, ClusterStore)
@@ -243,7 +232,7 @@ class Running:
             definition.check_types()
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
-        self.monitor = monitor = HealthMonitor(host, self.store, self.watcher, lambda: count_stuck_runs(table, runtime))
+        self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.callback(indexes.close)
         handler = RequestHandler(host, dispatcher, monitor, indexes)
@@ -251,11 +240,11 @@ class Running:
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
-        watchdog = stack.enter_context(contextlib.closing(Watchdog(_user_functions(self.app))))
+        watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app))))
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption)
-        listen, advertise = await choose_addresses(self._target, self._listen, self._advertise)
+        listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
         address = await server.start(listen)
         stack.push_async_callback(server.stop)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
@@ -263,10 +252,10 @@ class Running:
             offers["jobs"] = self.scheduler.offer()
         listens = tuple(subscription.pattern for subscription in self.app.subscriptions)
         worker = msgspec.structs.replace(
-            worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
+            options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
             encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
         )  # fmt: skip
-        ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if self._ttl is None else self._ttl
+        ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
         self.membership = Membership(
             self.client,
             self.watcher,
@@ -286,9 +275,9 @@ class Running:
         stack.push_async_callback(host.stop)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
-        stack.push_async_callback(self.membership.stop, self._stop_seconds)
+        stack.push_async_callback(self.membership.stop, options.stop_seconds)
         stack.callback(monitor.close)
-        metrics_file = stack.enter_context(contextlib.closing(MetricsFile(self.app.name)))
+        metrics_file = stack.enter_context(closing(MetricsFile(self.app.name)))
         probe, known = checks.ReachabilityProbe(table, peers, problems), {"jobs", *definitions}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
         reconsider = self.membership.reconsider
@@ -303,7 +292,7 @@ class Running:
             tasks.repeat(metrics_file.write),
         ):
             stack.callback(task.cancel)
-        await stack.enter_context(contextlib.closing(self.expiry)).start()
+        await stack.enter_context(closing(self.expiry)).start()
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins
@@ -311,9 +300,7 @@ class Running:
         else:
             self.membership.receive_slots(message, answer)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         await self._stack.aclose()
 
     @property
@@ -340,9 +327,8 @@ class Running:
 
         Raises Overloaded if a subscriber's queue is full: publish more slowly.
         """
-        return await self.caller.broadcast(
-            topic, encode_broadcast(self.app.extensions, self.app.subscriptions, topic, value)
-        )
+        data = encode_broadcast(self.app.extensions, self.app.subscriptions, topic, value)
+        return await self.caller.broadcast(topic, data)
 
     async def health(self) -> dict[str, str]:
         """Return the problems of the components that are active here, by component; empty if there are none.

@@ -11,7 +11,6 @@ import dataclasses
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from types import TracebackType
 from typing import Any, Final, TypeVar, final
 
 from quorate.app.calling.reference import Reference
@@ -98,9 +97,7 @@ class SyncRunning:
     def __enter__(self) -> SyncRunning:
         return self.open()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
 

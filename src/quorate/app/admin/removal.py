@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final, final
 
-import msgspec
 from msgspec.structs import replace
 
 from quorate.api import op
@@ -21,16 +20,8 @@ from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
-from quorate.app.placement.table import (
-    FORMAT,
-    PLACES,
-    PLANS,
-    SECRET,
-    WORKERS,
-    Worker,
-    component_key,
-    encode_declaration,
-)
+from quorate.app.placement.table import FORMAT, PLACES, PLANS, SECRET, Worker, component_key, encode_declaration
+from quorate.app.placement.watcher import read_workers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog
 from quorate.app.stores.cluster import ClusterRows
@@ -91,9 +82,7 @@ class Removal:
 
     async def check_undeclared(self) -> None:
         """Raise Rejected while a worker declares the target."""
-        rows = await self._admin.client.range(prefix=WORKERS)  # the watched table may be behind
-        workers = [msgspec.json.decode(row.value, type=Worker) for row in rows]
-        names = [worker.name for worker in workers if self._is_declared_by(worker)]
+        names = [worker.name for worker in await read_workers(self._admin.client) if self._is_declared_by(worker)]
         if names:
             advice = "stop them" if self._component is None else "delete it from the program and restart them"
             raise Rejected(f"cannot remove {self.target} while workers declare it ({listed(names)}): {advice}")

@@ -8,14 +8,14 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.health.status import Backlog, Health, Report, RunningCall, WorkCount, judge, unowned_slots
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
-from quorate.app.state.store import Address, StateStore
+from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import QuorateError
@@ -39,6 +39,8 @@ SCRAPED_SECONDS: Final = 600.0
 STALE_SECONDS: Final = 15.0
 """A snapshot or count that should have been replaced this long ago is not used, as when the event loop is blocked."""
 RUNNING_MAX: Final = 10
+
+CountStuckRuns: TypeAlias = Callable[[], Awaitable[Mapping[str, WorkCount | str]]]
 
 _log = logging.getLogger("quorate.app")
 
@@ -90,16 +92,13 @@ class _Check:
 class HealthMonitor:
     """One worker's view of the health of its app."""
 
-    def __init__(
-        self, host: Host, store: StateStore, watcher: TableWatcher,
-        count_stuck_runs: Callable[[], Awaitable[Mapping[str, WorkCount | str]]],
-    ) -> None:  # fmt: skip
+    def __init__(self, host: Host, watcher: TableWatcher, count_stuck_runs: CountStuckRuns) -> None:
         self.host: Final = host
         self._count_stuck_runs = count_stuck_runs
-        self._store = store
+        self._store = host.storage.store
         self._table = watcher.table
         self._history = History(watcher)
-        self._counter = BacklogCounter(store, watcher.table, host.environment.runtime.clock)
+        self._counter = BacklogCounter(self._store, watcher.table, host.environment.runtime.clock)
         self._probe, self._count = _Check(host, self._probe_store), _Check(host, self._count_backlog)
         self._is_store_up: bool | None = None
         self._store_error = self._backlog_error = ""

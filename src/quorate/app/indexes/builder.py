@@ -16,19 +16,18 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, Final, cast, final
 
-import msgspec
 from msgspec.structs import replace
 
-from quorate.aio import Client
 from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds, write_builds
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import WORKERS, Worker
+from quorate.app.placement.watcher import read_workers
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
-from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.state.store import IndexStore
+from quorate.app.stores.binding import Binding
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import Moved, QuorateError, Unsupported
 
@@ -51,24 +50,17 @@ class Builder:
     """Keeps the record of a component in line with what its workers declare."""
 
     def __init__(
-        self,
-        definition: Definition,
-        client: Client,
-        host: Host,
-        index_client: IndexClient,
-        guard: FormatGuard,
-        store: StateStore,
-        generation: int,
+        self, definition: Definition, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard
     ) -> None:
         self._definition = definition
         self._name = definition.name
-        self._client = client
+        self._client = binding.client
         self._host = host
         self._index_client = index_client
         self._table = index_client.watcher.table
         self._guard = guard
-        self._store = store
-        self._generation = generation
+        self._store = binding.store
+        self._generation = binding.record.generation
         self._settled: tuple[int, int] | None = None
         """The :meth:`_situation` in which the builder last found no work to do."""
         self._prepared = self._warning = ""
@@ -187,7 +179,7 @@ class Builder:
 
     async def _prepare(self, building: dict[str, Build]) -> None:
         # The table may lack a worker that joined before the record was written. Later ones read the record.
-        workers = [msgspec.json.decode(row.value, type=Worker) for row in await self._client.range(prefix=WORKERS)]
+        workers = await read_workers(self._client)
         request = Prepare(self._name, {name: build.version for name, build in building.items()})
         names = [worker.name for worker in workers if self._name in worker.offers]
         if any(name not in self._table.workers for name in names):

@@ -94,8 +94,7 @@ class IndexWriter:
                 await write_builds(client, component, Builds(0), revision)
         self._went_back_at = -math.inf
         for component in self._indexers.keys() - self._builders.keys():
-            definition, generation = self._definitions[component], self._binding.record.generation
-            builder = Builder(definition, client, self._host, self._index_client, self._guard, store, generation)
+            builder = Builder(self._definitions[component], self._host, self._binding, self._index_client, self._guard)
             self._builders[component] = builder
             self._index_client.watcher.listen((changed := asyncio.Event()).set)
             self._tasks.append(self._host.environment.tasks.repeat(builder.advance, wake=changed))

@@ -7,12 +7,14 @@ import logging
 from collections.abc import Callable
 from typing import Final, final
 
+import msgspec
+
 from quorate.aio import Client
-from quorate.app.placement.table import LIVE, Table
+from quorate.app.placement.table import LIVE, WORKERS, Table, Worker
 from quorate.errors import Compacted, InvalidArgument, QuorateError
 from quorate.store.views import EventKind
 
-__all__ = ["TableWatcher"]
+__all__ = ["TableWatcher", "read_workers"]
 
 RETRY_SECONDS: Final = 0.2
 
@@ -115,3 +117,8 @@ class TableWatcher:
                 future.set_result(None)
         for listener in self._listeners:
             listener()
+
+
+async def read_workers(client: Client) -> list[Worker]:
+    """Return the workers that have joined by now. A watched table may be behind."""
+    return [msgspec.json.decode(row.value, type=Worker) for row in await client.range(prefix=WORKERS)]
