@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 
-from quorate.app.transport.server import stop_listening
+from app.support.fault_rig import stop_listening
 
 SYNC = b"S\0\0\0\4"
 """The message that ends a request."""

@@ -24,7 +24,6 @@ from quorate.app.placement import membership, plan
 from quorate.app.runtime import host
 from quorate.app.stats import problems
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.transport.server import stop_listening
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
 
@@ -334,3 +333,14 @@ def rigged(test):
 
     run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
     return run
+
+
+async def stop_listening(server: asyncio.Server) -> None:
+    """Close a server. asyncio would leave a connection open and unserved if it has accepted it a moment ago."""
+    try:
+        if isinstance(loop := server.get_loop(), asyncio.SelectorEventLoop):
+            for listener in server.sockets:
+                loop.remove_reader(listener.fileno())
+            await asyncio.sleep(0)
+    finally:
+        server.close()

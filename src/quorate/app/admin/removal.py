@@ -20,7 +20,7 @@ from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
-from quorate.app.placement.table import FORMAT, PLACES, PLANS, SECRET, Worker, component_key, encode_declaration
+from quorate.app.placement.table import FORMAT, PLACES, PLANS, SECRET, Worker, component_key, put_declaration
 from quorate.app.placement.watcher import read_workers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog
@@ -135,8 +135,8 @@ class Removal:
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
-        row = encode_declaration(declaration, self._admin.table.marked.get(name, 1))
-        await commit_with_reserve(self._admin.client.transaction().then(op.put(component_key(name), row)))
+        write = put_declaration(name, declaration, self._admin.table.marked.get(name, 1))
+        await commit_with_reserve(self._admin.client.transaction().then(write))
 
     async def _remove_app(self) -> None:
         admin, catalog = self._admin, self._catalog

@@ -24,7 +24,7 @@ from quorate.app.placement.table import (
     WORKERS,
     Table,
     component_key,
-    encode_declaration,
+    put_declaration,
 )
 from quorate.app.stores.binding import RECORD, StoreRecord, read_record
 from quorate.app.stores.cluster import ClusterRows
@@ -101,15 +101,13 @@ class StoppedApp:
         former = self.components
         await self._declare(components)
         for name in former:
-            await self._write(
-                op.delete(PLANS + name), *([] if name in components else [op.delete(component_key(name))])
-            )
+            keys = [PLANS + name] if name in components else [PLANS + name, component_key(name)]
+            await self._write(*map(op.delete, keys))
 
     async def finish(self, **changes: Any) -> None:
         """Make the final changes to the record, and let workers start."""
-        await commit_with_reserve(
-            self._client.transaction().when(op.missing(SECRET)).then(op.put(SECRET, os.urandom(32)))
-        )
+        if_missing = self._client.transaction().when(op.missing(SECRET))
+        await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
         if self.releases_receipts:
@@ -118,7 +116,7 @@ class StoppedApp:
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:
         for name, declaration in components.items():
-            await self._write(op.put(component_key(name), encode_declaration(declaration, self.format)))
+            await self._write(put_declaration(name, declaration, self.format))
         self.components = dict(components)
 
     async def _write_record(self, record: StoreRecord) -> None:

@@ -82,7 +82,7 @@ class ExpiryScan:
 
     async def _enable_expiry(self, definition: Definition) -> None:
         try:
-            await self._storage.require("expire=", NEWEST_FORMAT)
+            await self._storage.formats.require("expire=", NEWEST_FORMAT)
         except QuorateError as error:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")

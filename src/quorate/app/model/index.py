@@ -182,15 +182,12 @@ def list_keys(cls: type[Component[K]], prefix: str | bytes) -> Listing[K]:
     definition = _definition_of(cls)
     if definition.key_type is type(None):
         raise InvalidArgument(f"{definition.name} has one activation and no keys: pass a sharded component")
-    if not isinstance(prefix, (str, bytes)) or (prefix and not isinstance(prefix, _prefix_type(definition))):
+    prefix_type = definition.key_type if definition.key_type in (str, bytes) else ()
+    if not isinstance(prefix, (str, bytes)) or (prefix and not isinstance(prefix, prefix_type)):
         raise InvalidArgument(
             f"invalid prefix={prefix!r} for {definition.name}: only str and bytes keys have prefixes, of their own type"
         )
     return Listing(_keys(definition, prefix.encode(errors="surrogatepass") if isinstance(prefix, str) else prefix))
-
-
-def _prefix_type(definition: Searchable) -> Any:
-    return definition.key_type if definition.key_type in (str, bytes) else ()
 
 
 async def _keys(definition: Searchable, prefix: bytes) -> AsyncIterator[Any]:

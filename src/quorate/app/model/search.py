@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import base64
 import zlib
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Sequence
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -15,8 +15,7 @@ from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 
 __all__ = [
-    "Ask", "Count", "Find", "Hit", "IndexNotReady", "KeyPage", "ListKeys", "Page", "Query", "SearchRequest",
-    "index_prefix",
+    "Count", "Find", "Hit", "IndexNotReady", "KeyPage", "ListKeys", "Page", "Query", "SearchRequest", "index_prefix",
 ]  # fmt: skip
 
 PAGE_ROWS: Final = 256
@@ -137,5 +136,3 @@ class KeyPage(msgspec.Struct, array_like=True):
 
 
 SearchRequest: TypeAlias = Find | Count | ListKeys
-Ask: TypeAlias = Callable[[SearchRequest, Any], Awaitable[Any]]
-"""Sends a request to a worker, and returns the answer as the given type."""

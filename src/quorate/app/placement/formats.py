@@ -25,7 +25,7 @@ from quorate.app.placement.table import (
     RELEASED,
     RELEASES,
     component_key,
-    encode_declaration,
+    put_declaration,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address
@@ -107,7 +107,7 @@ class FormatGuard:
         row = await self._client.get(key)
         # The comparisons keep a worker whose table is behind from replacing a later marker.
         if row is not None and row.mod_revision <= table.revision and table.marked.get(component, 1) < format:
-            marked = op.put(key, encode_declaration(table.declarations[component], format))
+            marked = put_declaration(component, table.declarations[component], format)
             unchanged = op.mod_revision(key) == row.mod_revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(marked))
         if table.marked.get(component, 1) < format:  # a table with the marker also has every worker that joined before

@@ -32,7 +32,7 @@ from quorate.app.placement.table import (
     WORKERS,
     Worker,
     component_key,
-    encode_declaration,
+    put_declaration,
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
@@ -185,22 +185,13 @@ class Membership:
         format = max(table.format, FORMAT if self._excludes_older else 1)
         if table.receipts == RELEASED:  # all marked components may have been removed
             format = NEWEST_FORMAT
-        is_new_app = bool(new) and not (table.declarations or table.receipts)
+        writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
+        writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]
+        if new and not (table.declarations or table.receipts):
+            writes.append(op.put(RECEIPTS, NEW_APP))
+        if_free = self._client.transaction().when(op.missing(key), *(op.missing(component_key(name)) for name in new))
         try:
-            committed = await commit_with_reserve(
-                self._client.transaction()
-                .when(op.missing(key), *(op.missing(component_key(name)) for name in new))
-                .then(
-                    op.put(key, _encode(worker), owned=True),
-                    *(
-                        op.put(component_key(name), encode_declaration(declaration, format))
-                        for name, declaration in new.items()
-                    ),
-                    *([op.put(RECEIPTS, NEW_APP)] if is_new_app else []),
-                )
-                .otherwise(op.get(key)),
-                session=session,
-            )
+            committed = await commit_with_reserve(if_free.then(*writes).otherwise(op.get(key)), session=session)
         except KeyReserved:
             return False
         if not committed:
@@ -220,7 +211,7 @@ class Membership:
     async def _announce(self, session: Session, **changes: Any) -> int:
         """Change the row that other workers see. Returns the revision."""
         self.worker = msgspec.structs.replace(self.worker, **changes)
-        row = op.put(WORKERS + self.worker.name, _encode(self.worker), owned=True)
+        row = op.put(WORKERS + self.worker.name, msgspec.json.encode(self.worker), owned=True)
         return (await commit_with_reserve(self._client.transaction().then(row), session=session)).revision
 
     async def publish(self, prefix: str, value: bytes | None) -> None:
@@ -277,11 +268,10 @@ class Membership:
                     self._start(self._claim(session, placer, slot_ids[at : at + at_once]))
             for plan in decisions.plans:  # after the claims, which do not wait for it
                 self._start(self._write_plan(plan))
-            if decisions.releases:
-                placer.releasing.update(decisions.releases)
-                for at in range(0, len(decisions.releases), at_once):
-                    slots = [self._host.owned[slot_id] for slot_id in decisions.releases[at : at + at_once]]
-                    self._start(self._release(session, placer, slots))
+            placer.releasing.update(decisions.releases)
+            for at in range(0, len(decisions.releases), at_once):
+                slots = [host.owned[slot_id] for slot_id in decisions.releases[at : at + at_once]]
+                self._start(self._release(session, placer, slots))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
@@ -460,9 +450,7 @@ class Membership:
     async def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         epochs = {(component, slot): epoch for component, slot, epoch in message.slots}
         session, placer, table = self._session, self._placer, self._watcher.table
-        if session is None or placer is None:
-            slot_ids = []
-        else:
+        if session is not None and placer is not None:
             until = time.monotonic() + PLAN_SECONDS
             while (
                 table.revision < message.revision  # the owner has seen a later plan than this worker
@@ -470,15 +458,14 @@ class Membership:
                 and not all(placer.is_expected(slot_id, table) for slot_id in epochs)
             ):
                 await self._watcher.change(PLAN_SECONDS)
-            slot_ids = [slot_id for slot_id in epochs if placer.is_expected(slot_id, table)]
-        if session is not None and placer is not None and slot_ids:
-            placer.claiming.update(slot_ids)
-            # Both transactions are sent at once. The session keeps their order.
-            await asyncio.gather(
-                self._delete({claim_key(*slot_id): epochs[slot_id] for slot_id in slot_ids}, session),
-                self._claim(session, placer, slot_ids),
-                return_exceptions=True,
-            )
+            if slot_ids := [slot_id for slot_id in epochs if placer.is_expected(slot_id, table)]:
+                placer.claiming.update(slot_ids)
+                # Both transactions are sent at once. The session keeps their order.
+                await asyncio.gather(
+                    self._delete({claim_key(*slot_id): epochs[slot_id] for slot_id in slot_ids}, session),
+                    self._claim(session, placer, slot_ids),
+                    return_exceptions=True,
+                )
         new_epochs = []
         for slot_id, epoch in epochs.items():
             owned = self._host.owned.get(slot_id)
@@ -531,10 +518,6 @@ class Membership:
                 self.worker.name, left,
                 "the others were too slow" if time.monotonic() >= deadline else "the sessions of the others are full",
             )  # fmt: skip
-
-
-def _encode(worker: Worker) -> bytes:
-    return msgspec.json.encode(worker)
 
 
 def _describe(declaration: Declaration) -> str:

@@ -15,10 +15,11 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
+from quorate.api import op
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
@@ -92,9 +93,10 @@ def component_key(component: str) -> str:
     return COMPONENTS + component
 
 
-def encode_declaration(declaration: Declaration, format: int) -> bytes:
-    """Return the row of a component, with the marker that keeps out workers of a lower format."""
-    return msgspec.json.encode(Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots))
+def put_declaration(component: str, declaration: Declaration, format: int) -> op.Operation[Any]:
+    """Return the write of a component's row, with the marker that keeps out workers of a lower format."""
+    marked = Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots)
+    return op.put(component_key(component), msgspec.json.encode(marked))
 
 
 class Table:

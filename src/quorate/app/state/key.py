@@ -99,10 +99,6 @@ class Storage:
         if (wake := self.resting.pop(component, None)) is not None:
             wake()
 
-    def require(self, feature: str, format: int = 2) -> Awaitable[None]:
-        """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
-        return self.formats.require(feature, format)
-
     async def read(self, request: Awaitable[T]) -> T:
         """Await a request that changes no state, and note its error if the request may succeed later."""
         began = self.window.begin()

@@ -23,7 +23,7 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
     """Return the result of a call of a loaded key, from its head or its entry, or None if the call has to run."""
     head = state.latest
     if not call_id.number:
-        await state.slot.storage.require("idempotency_key=")
+        await state.slot.storage.formats.require("idempotency_key=")
     result = find_in_head(head, call_id) if call_id.number else None
     if result is None and (not call_id.number or head.spilled_until):
         entry = await state.get("result", _name(call_id))
@@ -85,7 +85,7 @@ def result_entry(result: Result) -> Entry:
 
 async def _can_spill(state: KeyState) -> bool:
     try:
-        await state.slot.storage.require("keeping this many results")
+        await state.slot.storage.formats.require("keeping this many results")
     except Unsupported:  # an older worker looks for results only in the head
         return False
     return True

@@ -215,7 +215,7 @@ class StateView(BaseStateView, State):
             if is_message:
                 await self.key.slot.storage.formats.prepare_message()
             if feature:
-                await self.key.slot.storage.require(feature, format)
+                await self.key.slot.storage.formats.require(feature, format)
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)

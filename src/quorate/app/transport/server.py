@@ -16,7 +16,7 @@ from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import Listener, Visitor
 from quorate.errors import ConfigError
 
-__all__ = ["Receiver", "Server", "stop_listening"]
+__all__ = ["Receiver", "Server"]
 
 GOODBYE_SECONDS: Final = 5.0
 """How long peers may take to close their connections after the goodbye."""
@@ -186,14 +186,3 @@ class Server:
         if self._connections:
             self._disconnected = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._disconnected], timeout=seconds)
-
-
-async def stop_listening(server: asyncio.Server) -> None:
-    """Close a server. asyncio would leave a connection open and unserved if it has accepted it a moment ago."""
-    try:
-        if isinstance(loop := server.get_loop(), asyncio.SelectorEventLoop):
-            for listener in server.sockets:
-                loop.remove_reader(listener.fileno())
-            await asyncio.sleep(0)
-    finally:
-        server.close()
