@@ -381,18 +381,16 @@ class Caller(BaseCaller):
             for worker in list(self._table.workers.values())
             if any(matches(pattern, topic) for pattern in worker.topics)
         ]
-        outcomes = await asyncio.gather(
-            *(self._publish(worker.name, topic, value) for worker in listening), return_exceptions=True
-        )
+        sends = [self._publish(worker.name, topic, value) for worker in listening]
+        outcomes = await asyncio.gather(*sends, return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException) and not isinstance(outcome, (Unreachable, ConnectionLost)):
                 raise outcome  # a worker that has just died does not count as a subscriber
         return sum(outcome is None for outcome in outcomes)
 
     async def _publish(self, worker: str, topic: str, value: bytes) -> None:
-        await self.ask(
-            worker, Publish(0, topic, msgspec.Raw(value), self._extensions.outgoing_headers()), PUBLISH_SECONDS
-        )
+        message = Publish(0, topic, msgspec.Raw(value), self._extensions.outgoing_headers())
+        await self.ask(worker, message, PUBLISH_SECONDS)
 
     async def hand_over(self, worker: str, message: HandOver) -> Sequence[int]:
         """Let a worker replace the claims of closed slots. Returns the new epochs, and 0 for each slot that it did not

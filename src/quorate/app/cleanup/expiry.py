@@ -121,11 +121,8 @@ class ExpiryScan:
 
     def _due(self, owned: OwnedSlot) -> float:
         began, due = self._visits.get(owned.state, (0.0, 0.0))
-        return (
-            due
-            if owned.state.is_compact
-            else min(due, began + min(owned.definition.expire or math.inf, COMPACT_SECONDS))
-        )
+        interval = min(owned.definition.expire or math.inf, COMPACT_SECONDS)
+        return due if owned.state.is_compact else min(due, began + interval)
 
     async def _round(self, definition: Definition) -> None:
         storage, now, name = self._storage, self._clock.now(), definition.name

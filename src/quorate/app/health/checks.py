@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from quorate.app.model.component import Component
@@ -13,7 +14,7 @@ from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import run_standalone
 from quorate.app.stats.problems import Problems, describe_error
 from quorate.app.transport.peers import Peers
-from quorate.errors import Unreachable
+from quorate.errors import CallFailed, Unreachable
 
 __all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 
@@ -44,12 +45,7 @@ class KeyChecks:
     async def ask_all(self) -> dict[str, str]:
         """Return the error of each key whose ``health()`` raises now."""
         asked = [activation for activation in self._active() if activation.is_open]
-        errors = await asyncio.gather(
-            *(
-                run_standalone(self._runtime, None, f"{one}: health()", one.component.health, HEALTH_SECONDS)
-                for one in asked
-            )
-        )
+        errors = await asyncio.gather(*(self._run(one, one.component.health) for one in asked))
         return {repr(one): describe_error(error) for one, error in zip(asked, errors, strict=True) if error is not None}
 
     async def update_problems(self) -> float:
@@ -73,9 +69,12 @@ class KeyChecks:
 
         if not activation.is_open:
             self._forget(activation)
-        elif error := await run_standalone(self._runtime, None, f"{activation}: health()", ask, HEALTH_SECONDS):
+        elif error := await self._run(activation, ask):
             self._failing.add(activation)
             self._problems.add(activation.owned, activation.key, "health", error)
+
+    async def _run(self, activation: Activation, check: Callable[[], Awaitable[None]]) -> CallFailed | None:
+        return await run_standalone(self._runtime, None, f"{activation}: health()", check, HEALTH_SECONDS)
 
     def _forget(self, activation: Activation) -> None:
         if activation in self._failing:

@@ -15,17 +15,7 @@ from quorate.app.placement.history import Event
 from quorate.app.placement.table import Table
 from quorate.app.stats.traffic import RecentCalls
 
-__all__ = [
-    "STATUSES",
-    "Backlog",
-    "Health",
-    "Reason",
-    "Report",
-    "RunningCall",
-    "WorkCount",
-    "judge",
-    "unowned_slots",
-]  # fmt: skip
+__all__ = ["STATUSES", "Backlog", "Health", "Reason", "Report", "RunningCall", "WorkCount", "judge", "unowned_slots"]
 
 FAILING_SHARE: Final = 0.05
 FAILURES_MIN: Final = 3
@@ -173,11 +163,8 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
     for component, by_worker in sorted(failing.items()):
         share = sum(calls.failed for calls in by_worker.values()) / sum(calls.total for calls in by_worker.values())
         error = next(iter(by_worker.values())).error
-        yield Reason(
-            "calls_failing",
-            component,
-            f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}",
-        )
+        text = f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}"
+        yield Reason("calls_failing", component, text)
 
 
 def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:

@@ -107,9 +107,8 @@ class Record(msgspec.Struct):
         """Move a run to the history."""
         self.active = [active for active in self.active if active.id != run.id]
         seconds = max(now - run.starts, 0.0) if run.begun and outcome != "interrupted" else 0.0
-        self.history = [*self.history, Ended(run.id, run.due, outcome, run.attempts, now, error, seconds)][
-            -HISTORY_MAX:
-        ]
+        ended = Ended(run.id, run.due, outcome, run.attempts, now, error, seconds)
+        self.history = [*self.history, ended][-HISTORY_MAX:]
 
     def ids(self) -> set[str]:
         """Return the ids of all runs in the record."""

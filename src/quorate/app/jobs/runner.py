@@ -22,6 +22,7 @@ from quorate.app.model.state import State
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.standalone import run_standalone
+from quorate.app.stats.problems import describe_error
 
 __all__ = ["Runner"]
 
@@ -45,7 +46,7 @@ class Runner:
         self.due = -math.inf
         """The time of the next step."""
         self.is_interrupted = False
-        self._facilities = environment
+        self._environment = environment
         self._clock = environment.runtime.clock
         self._on_wake = on_wake
         self._owned_since = self._stepped_at = -math.inf
@@ -128,9 +129,9 @@ class Runner:
 
         run = Run(active.id, self.job.name, datetime.fromtimestamp(active.due, timezone.utc), epoch, active.attempt)
         if run.attempt == 1:
-            self._facilities.runtime.extensions.late("job", "jobs", self._clock.now() - active.due)
+            self._environment.runtime.extensions.late("job", "jobs", self._clock.now() - active.due)
         self.is_interrupted = False
-        self.tasks[run.id] = self._facilities.tasks.start(self._run(run))
+        self.tasks[run.id] = self._environment.tasks.start(self._run(run))
         self.tasks[run.id].add_done_callback(forget)
 
     async def _run(self, run: Run) -> None:
@@ -142,15 +143,15 @@ class Runner:
 
         info = CallInfo("job", "jobs", run.id, run.job, {})
         try:
-            error = await run_standalone(self._facilities.runtime, info, f"the run {run.id}", call)
+            error = await run_standalone(self._environment.runtime, info, f"the run {run.id}", call)
         finally:
             await is_running.acquire()  # cancelled code may take a while to end
-        text = "" if error is None else f"{error.type}: {error.text}"
+        text = "" if error is None else describe_error(error)
         self._ended[run.id, run.attempt] = text.encode(errors="backslashreplace")[:ERROR_MAX].decode(errors="ignore")
 
     def _show_problem(self, owned: OwnedSlot, record: Record, again: float) -> None:
         """Let ``quorate app status`` show whether the last run has failed, and when the job runs again."""
-        failure, key, problems = record.last_failure(), self.job.name.encode(), self._facilities.problems
+        failure, key, problems = record.last_failure(), self.job.name.encode(), self._environment.problems
         if failure is None:
             problems.remove(owned, key, "run")
         else:

@@ -94,9 +94,9 @@ class Definition(BaseDefinition):
                 "state='store' have keys to find"
             )
         self.is_always_active: Final = declaration.kind != "sharded"
+        """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self.is_daemon: Final = declaration.kind.startswith("daemon")
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
-        """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self._methods: dict[str, Method] | None = None
         self._warnings: set[str] = set()
 
@@ -198,7 +198,7 @@ class Definition(BaseDefinition):
         """Check the arguments of :meth:`Component.at`, and return the bytes and the slot of the key."""
         data = self.encode_key(key)
         slot: Slot = node or worker
-        if self.declaration.kind.startswith("daemon"):
+        if self.is_daemon:
             if bool(node) is not (self.declaration.kind == "daemon per node") or not slot:
                 option = "node" if self.declaration.kind == "daemon per node" else "worker"
                 raise InvalidArgument(f"{self.name} is a {self.declaration.kind}: write {self.name}.at({option}=NAME)")

@@ -65,11 +65,8 @@ class StoredMap(StateMap[T]):
         return head.generation(self._name)
 
     def _entry_name(self, head: Head, key: str) -> bytes:
-        return b"%b/%d/%b" % (
-            self._quoted,
-            self._generation(head),
-            _encode_text(key, "key of a map", MAP_KEY_BYTES_MAX),
-        )
+        encoded = _encode_text(key, "key of a map", MAP_KEY_BYTES_MAX)
+        return b"%b/%d/%b" % (self._quoted, self._generation(head), encoded)
 
     def _decode(self, key: str, data: bytes) -> T:
         try:

@@ -122,7 +122,7 @@ class StateView(BaseStateView, State):
         """See :class:`State`."""
         self.attempted_writes += 1
         definition = self.definition
-        if definition.declaration.kind.startswith("daemon"):
+        if definition.is_daemon:
             raise ConfigError(f"all daemons of {definition.name} share their state: use delete() and clear()")
         has_rows = not self._is_in_memory() or definition.cls.on_reminder is not Component.on_reminder
         if has_rows:

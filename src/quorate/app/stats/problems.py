@@ -112,9 +112,7 @@ class Problems:
             failures = 1 if previous is None else previous.failures + 1
         failed_at = time.time() if failed_at is None else failed_at
         subject = owned.describe(key)
-        problem = problems[id] = Problem(
-            component, subject, action, first_line(error), failures, failed_at, retry_at
-        )  # fmt: skip
+        problem = problems[id] = Problem(component, subject, action, first_line(error), failures, failed_at, retry_at)
         if action in ("__init__", "on_activate"):  # a singleton or a reminder has no call that would fail with it
             self.outcomes[component].add_failure(f"{subject} could not be activated: {problem.error}")
             owned.definition.extensions.count("activation_failed", component)

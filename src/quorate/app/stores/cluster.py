@@ -172,9 +172,8 @@ class ClusterStore(BaseClusterStore):
         count = SKIP_ROWS
         while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), count)):
             parts = {row.key[len(prefix) :].partition(b"/")[0] for row in rows}
-            count = (
-                min(2 * count, _next_page(rows)) if 2 * len(parts) > len(rows) else SKIP_ROWS
-            )  # nothing to jump over
+            has_nothing_to_skip = 2 * len(parts) > len(rows)
+            count = min(2 * count, _next_page(rows)) if has_nothing_to_skip else SKIP_ROWS
             for row in rows:
                 part, _, rest = row.key[len(prefix) :].partition(b"/")
                 if low <= rest < high:

@@ -160,9 +160,8 @@ class FailoverGuard:
                     others = (address for address in (row.server.address, *row.aliases) if address != server.address)
                     aliases = tuple(others)[: ADDRESSES_MAX - 1]
             write = op.put(SERVER, msgspec.json.encode(_Row(self._cluster, server, aliases)))
-            if await commit_with_reserve(
-                self._client.transaction().when(op.mod_revision(SERVER) == revision).then(write)
-            ):
+            unchanged = self._client.transaction().when(op.mod_revision(SERVER) == revision)
+            if await commit_with_reserve(unchanged.then(write)):
                 return
 
     async def _check_replacement(self, row: _Row, former: DatabaseServer | None, server: DatabaseServer) -> None:
@@ -197,6 +196,5 @@ def _is_same(one: DatabaseServer, other: DatabaseServer) -> bool:
 
 async def current_revision(client: Client) -> int:
     """Return a revision that no existing epoch exceeds. Only a write returns the current revision on every service."""
-    return (
-        await commit_with_reserve(client.transaction().then(op.put("store-opened", secrets.token_bytes(8))))
-    ).revision
+    committed = await commit_with_reserve(client.transaction().then(op.put("store-opened", secrets.token_bytes(8))))
+    return committed.revision

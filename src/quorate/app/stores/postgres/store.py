@@ -128,10 +128,8 @@ class PostgresStore:
 
     async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
-        return [
-            Entry(kind, *row)
-            for row in await self._select("scan_back", *_entry_prefix(address, kind), start, end, limit)
-        ]
+        rows = await self._select("scan_back", *_entry_prefix(address, kind), start, end, limit)
+        return [Entry(kind, *row) for row in rows]
 
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
         """See :class:`StateStore`."""
