@@ -98,7 +98,8 @@ class RequestHandler:
                 async with self._dispatcher.hold((owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
             case requests.Erase(address):
-                return await erase_key(self._host, self._owned(address), address.key, start_by)
+                await erase_key(self._host, self._owned(address), address.key, start_by)
+                return None
             case requests.Release(address):
                 return await _release(self._owned(address), request)
             case requests.Write(address):
