@@ -1,21 +1,25 @@
-"""Calls ``health()`` of the active keys, and finds stored components that no worker declares."""
+"""A worker's periodic checks: ``health()`` of its keys, the address of another worker, and undeclared components."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from quorate.app.model.component import Component
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import Table, Worker
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import run_standalone
-from quorate.app.stats.problems import describe_error
+from quorate.app.stats.problems import Problems, describe_error
+from quorate.app.transport.peers import Peers
+from quorate.errors import CallFailed, Unreachable
 
-__all__ = ["KeyChecks", "warn_undeclared"]
+__all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 
 PAUSE_SECONDS: Final = 5.0
+PROBE_SECONDS: Final = 1.0
 HEALTH_SECONDS: Final = 5.0
 BATCH_KEYS: Final = 100
 BATCH_SECONDS: Final = 0.1
@@ -41,12 +45,7 @@ class KeyChecks:
     async def ask_all(self) -> dict[str, str]:
         """Return the error of each key whose ``health()`` raises now."""
         asked = [activation for activation in self._active() if activation.is_open]
-        errors = await asyncio.gather(
-            *(
-                run_standalone(self._runtime, None, f"{one}: health()", one.component.health, HEALTH_SECONDS)
-                for one in asked
-            )
-        )
+        errors = await asyncio.gather(*(self._run(one, one.component.health) for one in asked))
         return {repr(one): describe_error(error) for one, error in zip(asked, errors, strict=True) if error is not None}
 
     async def update_problems(self) -> float:
@@ -70,14 +69,48 @@ class KeyChecks:
 
         if not activation.is_open:
             self._forget(activation)
-        elif error := await run_standalone(self._runtime, None, f"{activation}: health()", ask, HEALTH_SECONDS):
+        elif error := await self._run(activation, ask):
             self._failing.add(activation)
             self._problems.add(activation.owned, activation.key, "health", error)
+
+    async def _run(self, activation: Activation, check: Callable[[], Awaitable[None]]) -> CallFailed | None:
+        return await run_standalone(self._runtime, None, f"{activation}: health()", check, HEALTH_SECONDS)
 
     def _forget(self, activation: Activation) -> None:
         if activation in self._failing:
             self._failing.remove(activation)
             self._problems.remove(activation.owned, activation.key, "health")
+
+
+@final
+class ReachabilityProbe:
+    """Finds workers that hold their slots although no caller can reach them.
+
+    Each worker tries the address of the next one in the order of their names, so the work does not grow with their
+    number. A single worker tries its own address.
+    """
+
+    def __init__(self, table: Table, peers: Peers, problems: Problems) -> None:
+        self._table = table
+        self._peers = peers
+        self._problems = problems
+        self._suspect: Worker | None = None
+
+    async def probe(self, own_name: str) -> float:
+        """Try the next worker. Returns when to repeat that."""
+        is_encrypted = self._peers.encryption is not None
+        workers = [worker for worker in self._table.workers.values() if worker.encrypted == is_encrypted]
+        if neighbor := min(workers, key=lambda worker: (worker.name <= own_name, worker.name), default=None):
+            try:
+                await self._peers.probe(neighbor.name, neighbor.address)
+            except Unreachable as error:
+                if self._suspect == neighbor:  # one failure may be a worker that is just leaving
+                    self._problems.set_unreachable(neighbor.name, str(error))
+                self._suspect = neighbor
+            else:
+                self._suspect = None
+                self._problems.set_unreachable(None)
+        return PROBE_SECONDS
 
 
 def warn_undeclared(app: str, table: Table, known: set[str]) -> float:
