@@ -21,13 +21,12 @@ from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
 from quorate.app.core.records.rows import Address
 from quorate.app.delivery import outbox, scheduler
-from quorate.app.health import reachability
+from quorate.app.health import checks
 from quorate.app.placement import membership, plan
 from quorate.app.runtime import host
 from quorate.app.stats import problems
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore, _entry_row, _head_row
-from quorate.app.transport.server import stop_listening
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
 
@@ -39,7 +38,7 @@ def adjust_pauses(monkeypatch):
     """Make workers retry, report and deactivate sooner, and open no connections that a test has not caused."""
     monkeypatch.setattr(plan, "JOIN_PAUSE_SECONDS", 0.005)
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", PATIENCE / 2)  # longer, for slow machines
-    monkeypatch.setattr(reachability, "PROBE_SECONDS", 3600)
+    monkeypatch.setattr(checks, "PROBE_SECONDS", 3600)
     monkeypatch.setattr(host, "IDLE_SLACK_SECONDS", 0.01)
     monkeypatch.setattr(problems, "WRITE_SECONDS", 0.01)
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
@@ -356,3 +355,14 @@ def rigged(test):
 
     run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
     return run
+
+
+async def stop_listening(server: asyncio.Server) -> None:
+    """Close a server. asyncio would leave a connection open and unserved if it has accepted it a moment ago."""
+    try:
+        if isinstance(loop := server.get_loop(), asyncio.SelectorEventLoop):
+            for listener in server.sockets:
+                loop.remove_reader(listener.fileno())
+            await asyncio.sleep(0)
+    finally:
+        server.close()
