@@ -185,6 +185,8 @@ class CallFailed(QuorateError):
 class StepFailed(CallFailed):
     """The last attempt at a step of a workflow has failed. ``type`` and ``text`` are those of its exception."""
 
+    _position = 0
+
 
 class WaitTimeout(QuorateError):
     """The run of a workflow has waited for a signal or for another run until its timeout."""

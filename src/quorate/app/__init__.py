@@ -34,13 +34,13 @@ from quorate.app.model.functions import now, wait
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
-from quorate.app.model.retry import Retry
+from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
-from quorate.app.workflows.workflow import Workflow, step, step_id
+from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, StepFailed, WaitTimeout
 
 __all__ = [
@@ -49,12 +49,14 @@ __all__ = [
     "Canceled",
     "Component",
     "Feed",
+    "GiveUp",
     "Index",
     "IndexNotReady",
     "IndexStore",
     "Listing",
     "Proceed",
     "Retry",
+    "RetryAfter",
     "Run",
     "Running",
     "Signal",
@@ -64,6 +66,7 @@ __all__ = [
     "Workflow",
     "WorkflowHandle",
     "WorkflowStatus",
+    "attempt",
     "call",
     "cast",
     "headers",

@@ -216,9 +216,10 @@ class Running:
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
         storage = Storage(self.store, self.clock, guard, expiries)
         self.dispatcher = dispatcher = Dispatcher(environment, self.watcher, storage.window)
-        inbox, scheduler = Inbox(table, PoisonDetector(lambda: host.is_alive(), self.deadlines)), dispatcher.scheduler
+        poison = PoisonDetector(environment, table, lambda: host.is_alive())
+        inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
-        scheduler.register(Reminders(host, inbox.poison), Outbox(definitions, table, self.caller, problems), Sweeps())
+        scheduler.register(Reminders(host, poison), Outbox(definitions, table, self.caller, problems), Sweeps())
         self.host, self.expiry = host, ExpiryScan(host, table)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
@@ -226,7 +227,10 @@ class Running:
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
         if programs := programs_of(definitions):
-            self.engine = Engine(host, dispatcher, self.caller, table, programs, self.resources)
+            self.engine = Engine(
+                host, dispatcher, self.caller, self.watcher, programs, self.resources, lambda: self.name
+            )
+            self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
         for definition in definitions.values():
             definition.check_types()
@@ -235,12 +239,12 @@ class Running:
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.callback(indexes.close)
-        handler = RequestHandler(host, dispatcher, monitor, indexes)
+        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
-        watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app))))
+        watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app), poison.note_blocker)))
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption)
@@ -256,6 +260,12 @@ class Running:
             encrypted=peers.encryption is not None, takes_over=True, format=RUNS_FORMAT, orders_messages=True,
         )  # fmt: skip
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
+
+        def on_lost(worker: Worker) -> Worker:
+            if self.engine is not None:
+                self.engine.detached.forget_all()
+            return poison.testify(worker, was_blocked=watchdog.was_blocked())
+
         self.membership = Membership(
             self.client,
             self.watcher,
@@ -266,6 +276,8 @@ class Running:
             hand_over=self.caller.hand_over,
             excludes_older=is_external,
             check=indexes.join,
+            on_lost=on_lost,
+            finish=None if self.engine is None else self.engine.finish,
         )
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         await self.membership.start()
@@ -276,6 +288,8 @@ class Running:
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
+        if self.engine is not None:
+            stack.callback(self.engine.stop)
         stack.callback(monitor.close)
         metrics_file = stack.enter_context(closing(MetricsFile(self.app.name)))
         probe, known = checks.ReachabilityProbe(table, peers, problems), {"jobs", *definitions}

@@ -117,6 +117,8 @@ async def kill_worker(worker: Running) -> None:
         activation.take_waiting()
     host._parked.clear()
     host.drop_all()
+    if worker.engine is not None:
+        worker.engine.detached.forget_all()
     try:
         if session is not None:
             await session.close()  # as the cluster does when a process on its machine dies

@@ -54,7 +54,7 @@ class _Alarm:
 class ManualClock(Clock):
     """The clock of reminders, timers, messages, jobs, workflows and ``q.now()`` in a test. Only the test moves it."""
 
-    can_jump = False
+    is_manual, can_jump = True, False
 
     def __init__(self, start: float, settle: Callable[[], Awaitable[None]]) -> None:
         self._now = start
@@ -283,6 +283,8 @@ class AppRig:
     async def _stop_workers(self) -> None:
         async with contextlib.AsyncExitStack() as stack:
             for worker in self.workers:
+                if worker.engine is not None:  # a test may leave a step waiting forever
+                    worker.engine.waits_for_attempts = False
                 stack.push_async_exit(worker)
 
 

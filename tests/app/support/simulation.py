@@ -157,7 +157,7 @@ class Process:
         environment = Environment(runtime, Tasks(), Deadlines(self.loop), Problems())
         storage = Storage(ClusterStore(self.client), clock, None)
         scheduler = Dispatcher(environment, self.watcher, storage.window).scheduler
-        inbox = Inbox(self.watcher.table, PoisonDetector(lambda: self.host.is_alive(), environment.deadlines))
+        inbox = Inbox(self.watcher.table, PoisonDetector(environment, self.watcher.table, lambda: self.host.is_alive()))
         self.host = Host(app.definitions, environment, storage, None, lambda *_: None, scheduler, inbox)
         scheduler.register(Reminders(self.host, inbox.poison), Sweeps())
         offers = {definition.name: definition.offer() for definition in app.definitions.values()}

@@ -11,7 +11,8 @@ from app.support.apps.scripted_workflow_app import DAY, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, Rejected
 from quorate.app.admin.handler import erase_key
-from quorate.app.workflows import attempts, stored
+from quorate.app.delivery import poison
+from quorate.app.workflows import stored
 from quorate.app.workflows.driver import Driver
 
 pytestmark = pytest.mark.portable
@@ -89,7 +90,7 @@ async def test_wait_that_ends_after_the_last_date_is_shown_without_an_end(world)
 
 @in_world(workers=3)
 async def test_long_steps_overlap_again_after_two_workers_have_died(world, monkeypatch):
-    monkeypatch.setattr(attempts, "ALONE_SECONDS", 0.01)
+    monkeypatch.setattr(poison, "GROUP_SECONDS", 0.01)
     run = await world.start(lambda self, input: asyncio.gather(*(self.do("gate", number) for number in range(4))))
     for deaths in range(3):
         await until(lambda deaths=deaths: len(world.log) == 4 * (deaths + 1))
@@ -106,11 +107,11 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
         answers.append(self.patched("new"))
         return answers[-1]
 
-    async def hold_patch(self):
+    async def hold_patch(self, *arguments):
         if self.replay.has_new_patches and not held:
             held.append(self)
             await asyncio.Event().wait()
-        await transact(self)
+        await transact(self, *arguments)
 
     answers, held, transact = [], [], Driver._transact
     monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "patches", ("new",))

@@ -60,8 +60,8 @@ def test_promises_hold_with_every_fault_at_every_await(seed):
 
 
 async def see_before_commit(driver):
-    attempt = driver._finished.pop(0)
-    key, entry = driver._number(attempt.step.key, attempt.entry)
+    attempt = driver._steps.finished.pop(0)
+    key, entry = attempt.key, driver._number(attempt.entry)
     write = asyncio.ensure_future(driver._stored.journal.put(key, entry))
     write.add_done_callback(lambda _: write.cancelled() or write.exception())
     return key, entry

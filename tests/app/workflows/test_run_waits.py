@@ -42,9 +42,11 @@ async def test_transaction_starts_and_signals_a_run_by_messages(world):
     assert await world.Flow.at("sent").result() == "by message"
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(59, ["first", "p"]), (61, ["second", "p"])])
+@pytest.mark.parametrize(
+    ("has_waited", "seconds", "expected"), [(True, 59, "first"), (True, 61, "second"), (False, 7200, "first")]
+)
 @in_world
-async def test_signal_or_timeout_wins_by_its_time_even_if_the_run_looks_later(world, seconds, expected):
+async def test_signal_wins_by_its_time_or_if_the_run_has_not_reached_its_wait(world, has_waited, seconds, expected):
     async def broken(self, input):
         raise KeyError
 
@@ -54,13 +56,15 @@ async def test_signal_or_timeout_wins_by_its_time_even_if_the_run_looks_later(wo
         except q.WaitTimeout:
             return ["second", (await self.paid.wait(timeout=0)).id]
 
-    run = await world.run(broken)
+    run = await world.run(script if has_waited else broken)
+    world.scripts["run"] = broken
+    await run.signal(world.Flow.go, None)  # so that it replays, and is stuck
     await world.rig.clock.advance(seconds)
     await run.signal(world.Flow.paid, Payment("p"))
     await world.rig.clock.advance(DAY)
     world.scripts["run"] = script
-    await world.control.resume("Flow", "run")
-    assert await run.result(timeout=PATIENCE) == expected
+    await run.resume()
+    assert await run.result(timeout=PATIENCE) == [expected, "p"]
 
 
 @in_world(replay=True)

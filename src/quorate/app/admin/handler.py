@@ -36,6 +36,8 @@ from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
 from quorate.app.transport.waiting import gather_all
+from quorate.app.workflows.detached import Collect, DetachedAttempts, Forget
+from quorate.app.workflows.engine import Engine
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
 __all__ = ["RequestHandler", "erase_key", "parse_key"]
@@ -50,7 +52,10 @@ _log = logging.getLogger("quorate.app")
 class RequestHandler:
     """Answers the requests in :mod:`quorate.app.admin.requests`."""
 
-    def __init__(self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter) -> None:
+    def __init__(
+        self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None
+    ) -> None:
+        self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
         self._dispatcher = dispatcher
         self._indexes = indexes
         self._host = host
@@ -106,6 +111,11 @@ class RequestHandler:
                 owned = self._owned(address)
                 write = functools.partial(self._write, owned, request)
                 await self._host.between_instances(owned, address.key, write, start_by)
+                return None
+            case Collect():
+                return await self._detached.collect(request, start_by)
+            case Forget(token):
+                self._detached.forget(token)
                 return None
             case Prepare():
                 return await self._indexes.prepare(request)

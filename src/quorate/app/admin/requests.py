@@ -12,6 +12,7 @@ import msgspec
 
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
+from quorate.app.workflows.detached import Collect, Forget
 
 __all__ = [
     "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "Read", "Release", "Request",
@@ -128,4 +129,4 @@ class Release(msgspec.Struct, tag=True):
 Read: TypeAlias = Load | Scan | Keys | Entries
 Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
 """Only the owner of the key answers these."""
-Request: TypeAlias = Read | Change | ParseKey | Measure | Examine | IndexRequest
+Request: TypeAlias = Read | Change | ParseKey | Measure | Examine | IndexRequest | Collect | Forget

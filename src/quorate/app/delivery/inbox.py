@@ -12,7 +12,7 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, TooLarge
 from quorate.app.core.records.messages import Receipt
 from quorate.app.core.records.wire import Call, SendAnswer
-from quorate.app.delivery.poison import PoisonDetector, next_step, worker_lost
+from quorate.app.delivery.poison import Mark, PoisonDetector, Trial, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
@@ -23,7 +23,7 @@ from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
-from quorate.errors import CallFailed, Moved, QuorateError
+from quorate.errors import CallFailed, Moved, Overloaded, QuorateError
 
 __all__ = ["Inbox"]
 
@@ -36,13 +36,14 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     ``delivery/receipts.py`` has the rules for a pair whose receipt may have been released.
     """
 
-    __slots__ = ()
+    __slots__ = ("_trial",)
 
     limit: float
     _poison: PoisonDetector
+    _trial: Trial
 
     def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
-        if has_failed and self._poison.is_alive():  # the worker has survived the attempt
+        if has_failed and self._trial.mark.is_alone and self._poison.is_alive():  # the worker has survived the attempt
             return self._remove_mark(key)
         self._release_turn()
         return None
@@ -58,7 +59,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         if self._turn_holders:
             self._turn_holders -= 1
             if not self._turn_holders:
-                self._poison.leave()
+                self._trial.end()
 
     def _before_answer(self, error: QuorateError | None) -> QuorateError | None:
         """Return the error to send. A message that can never finish counts as failed, so it is set aside later."""
@@ -97,18 +98,18 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
     async def _prepare_trial(self, key: KeyState) -> None:
         """Store a mark that identifies this attempt if it crashes the worker; see ``poison.py``."""
-        epoch = key.slot.epoch
-        step = next_step(self._last.epoch, self._last.suspect == self._sequence, epoch)
-        if step == "run":
-            return
+        stored = Mark(self._last.epoch, self._last.suspect == self._sequence)
+        trial = self._poison.prepare(key.slot, f"{self._pair.decode()}/{self._sequence}", stored)
         self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
-        if step == "fail":
+        if trial.verdict_at is not None:
+            if trial.verdict_at > key.slot.storage.clock.now():
+                raise Overloaded("it was running when a worker lost its slots, and that worker may still be alive")
             await self._mark(key, self._last.epoch, 0)
             raise worker_lost(f"{key.shown}: {self.name}()")
-        if step == "run alone":
-            await self._poison.enter()
-            self._is_alone, self._turn_holders = True, 1 if self.is_answered else 2
-        await self._mark(key, epoch, self._sequence if step == "run alone" else 0)
+        await trial.begin()
+        self._trial, self._is_alone, self._turn_holders = trial, True, 1 if self.is_answered else 2
+        if (trial.mark.epoch, trial.mark.is_alone) != stored[:2]:
+            await self._mark(key, trial.mark.epoch, self._sequence if trial.mark.is_alone else 0)
         self._set_deadline(self.limit)
 
     def _set_deadline(self, seconds: float) -> None:

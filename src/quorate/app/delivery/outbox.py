@@ -41,7 +41,7 @@ from quorate.app.delivery.work import (
     WorkKind,
 )
 from quorate.app.model.definition import Definition, describe
-from quorate.app.model.retry import Retry, backoff
+from quorate.app.model.retry import Retry
 from quorate.app.placement.table import FORMAT, Table
 from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
@@ -169,7 +169,7 @@ class Outbox(WorkKind):
         if isinstance(owner, Absent):
             return owner
         sender = (*item.owned.slot_id, item.key) if storage.formats.releases_receipts else None
-        calls = self._prepare(sender, receiver, owner, entries, messages, item.owned.since, now)
+        calls = self._prepare(sender, receiver, owner, entries, messages, item.owned.state.since, now)
         try:
             outcomes = await self._caller.send_once(owner, calls)
         except QuorateError as error:
@@ -228,7 +228,7 @@ class Outbox(WorkKind):
             )
         policy = self._definitions[message.component].methods[message.method].retry or RETRY
         failures = message.failures + 1
-        retry_at = now if failures == policy.attempts else now + backoff(failures, policy.pause, policy.pause_max)
+        retry_at = now if failures == policy.attempts else now + policy.pause_after(failures, storage.clock)
         changes.add(Entry("message", entry.name, _count_failure(message, error, storage.store.value_max), retry_at))
         return Failed(f"{message.method}(): {describe_error(error)}", failures, retry_at)
 

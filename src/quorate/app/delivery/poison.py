@@ -1,44 +1,59 @@
-"""Finds the message or reminder that blocks or kills its worker, without blaming those that ran at the same time.
+"""Finds the message, reminder or step that blocks or kills its worker, without blaming those that ran beside it.
 
 A dead worker cannot report anything, so the evidence is a mark that is stored before the code runs. Ordinary work
-leaves none. Work that a worker has inherited from another owner goes through these steps, one for each crash::
+leaves none. Work that a worker has inherited from another owner goes through these stages, one for each death::
 
-    no mark ──▶ watched: marked, beside other work ──▶ alone: marked, one at a time in its worker ──▶ failed
+    no mark ──▶ watched: marked, beside any other work ──▶ suspect: marked, in one group at a time ──▶ failed
+                   ▲                                         │   ▲
+                   └──── it has outlived its group ──────────┘   └── it died in a group with others: level + 1
 
-So only work that was running at two crashes in a row has to run alone, and only the attempts that ran alone count.
+The suspects of the highest level run first. Their first group has one member, and each later one is larger than all
+before it together. So innocent work is soon back, each death at least halves the suspects, and only the death of a
+group of one counts as a failed attempt.
+
+A worker that loses its session and lives on says so when it joins again, which voids its marks. If its event loop was
+blocked, it does so only if it knows which attempt was to blame, and that mark stays.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final, Literal, TypeAlias, final
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, final
 
-from quorate.app.core._core import Deadlines
-from quorate.app.transport.waiting import wait_for
+import msgspec
+
+from quorate.app.placement.table import Table, Worker
+from quorate.app.runtime.environment import Environment
+from quorate.app.state.key import SlotState
 from quorate.errors import CallFailed, Overloaded
 
-__all__ = ["TRIAL", "PoisonDetector", "TrialStep", "next_step", "worker_lost"]
-
-TrialStep: TypeAlias = Literal["watch", "run", "run alone", "fail"]
+__all__ = ["TRIAL", "Mark", "PoisonDetector", "Trial", "worker_lost"]
 
 TRIAL: Final = b"trial/"
 """The prefix of the name of a reminder's trial mark, which is stored like a result."""
 SUSPECT_WAIT_SECONDS: Final = 1.0
-"""How long a suspect keeps its key waiting while another suspect runs."""
+"""How long a suspect keeps its key waiting for its group."""
+GROUP_SECONDS: Final = 4.0
+GROUP_SECONDS_MAX: Final = 64.0
+"""How long a group runs before the next one may start. It doubles for suspects whose workers keep dying after it."""
+VERDICT_SECONDS: Final = 5.0
+"""How long after a takeover the former owner may still report that it is alive."""
+SURVIVED_MAX: Final = 256
 
 
-def next_step(marked_epoch: int, was_alone: bool, epoch: int) -> TrialStep:
-    """Return what to do with inherited work, given its mark. A mark of another epoch has outlived its worker.
+class Mark(NamedTuple):
+    """The epoch in which an attempt has started, and how. Only steps store the last three fields."""
 
-    >>> next_step(0, False, 7), next_step(7, False, 7), next_step(5, False, 7), next_step(5, True, 7)
-    ('watch', 'run', 'run alone', 'fail')
-    """
-    if not marked_epoch:
-        return "watch"
-    if marked_epoch == epoch:
-        return "run alone" if was_alone else "run"
-    return "fail" if was_alone else "run alone"
+    epoch: int = 0
+    is_alone: bool = False
+    level: int = 0
+    """How many deaths in a row have made it a suspect."""
+    rounds: int = 0
+    """How often it has become a suspect."""
+    cause: int = 0
+    """The epoch whose end has made it a suspect."""
 
 
 def worker_lost(subject: str) -> CallFailed:
@@ -48,32 +63,152 @@ def worker_lost(subject: str) -> CallFailed:
 
 
 @final
-class PoisonDetector:
-    """Lets the suspects of one worker run one at a time. ``is_alive`` says whether the worker still has its session."""
+class Trial:
+    """One attempt at inherited work. Store its ``mark`` before the code runs, and call :meth:`end` afterwards."""
 
-    def __init__(self, is_alive: Callable[[], bool], deadlines: Deadlines) -> None:
-        self.is_alive: Final = is_alive
-        self.deadlines: Final = deadlines
-        """Those of running invocations. The time that a suspect waits here does not count against its limit."""
-        self._turn = asyncio.Lock()
+    def __init__(self, detector: PoisonDetector, name: str, mark: Mark) -> None:
+        self.name: Final = name
+        self.mark = mark
+        self.verdict_at: float | None = None
+        """Set if the last attempt has killed its worker. From this time of the app's clock on, it counts as failed."""
+        self.on_cleared: Callable[[], Awaitable[None]] | None = None
+        """Stores ``mark`` again while the code runs. Without it, a group of one lasts until its member has ended."""
+        self.task: asyncio.Task[Any] | None = None
+        self.turn: Final[asyncio.Future[None]] = asyncio.Future()
+        self._detector = detector
 
-    async def enter(self) -> None:
-        """Wait until no other suspect runs. Raises Overloaded, and the attempt does not count then."""
-        entered = False
-
-        async def acquire() -> None:
-            nonlocal entered
-            entered = await self._turn.acquire()
-
+    async def begin(self, *, is_patient: bool = False) -> None:
+        """Wait for the turn of a suspect's group. Raises Overloaded if that takes long and it is not patient."""
+        self._detector.add(self)
         try:
-            await wait_for(acquire(), SUSPECT_WAIT_SECONDS)
-        except BaseException as error:
-            if entered:
-                self.leave()
-            if isinstance(error, asyncio.TimeoutError):
-                raise Overloaded("it was running when a worker died, and waits for its turn to run alone") from None
+            if not self.turn.done():
+                await asyncio.wait([self.turn], timeout=None if is_patient else SUSPECT_WAIT_SECONDS)
+            if not self.turn.done():
+                raise Overloaded("it was running when a worker died, and waits for its turn among the suspects")
+        except BaseException:
+            self.end()
             raise
 
-    def leave(self) -> None:
-        """Let the next suspect run."""
-        self._turn.release()
+    def end(self) -> None:
+        """Make room for the next group. May be repeated."""
+        self._detector.remove(self)
+
+
+@final
+class PoisonDetector:
+    """The trials of one worker. ``is_alive`` says whether the worker still has its session."""
+
+    def __init__(self, environment: Environment, table: Table, is_alive: Callable[[], bool]) -> None:
+        self.is_alive: Final = is_alive
+        self.deadlines: Final = environment.deadlines
+        """Those of running invocations. The time that a suspect waits here does not count against its limit."""
+        self._tasks = environment.tasks
+        self._table = table
+        self._waiting: dict[int, dict[Trial, None]] = {}
+        self._group: set[Trial] = set()
+        self._timer: asyncio.Task[None] | None = None
+        self._has_waiters = asyncio.Event()
+        self._started: Counter[int] = Counter()
+        """How many suspects of each level have had their turn since the last time that there was none."""
+        self._by_task: dict[asyncio.Task[Any] | None, Trial] = {}
+        self._epochs: set[int] = set()
+        """Those of the marks of this session."""
+        self._blocker = ""
+
+    def prepare(self, slot: SlotState, subject: str, mark: Mark) -> Trial:
+        """Return the trial of inherited work, given its stored mark."""
+        if mark.cause and self._has_survived(mark.cause, subject):
+            mark = Mark(mark.epoch)
+        has_died = mark.epoch not in (0, slot.epoch) and not self._has_survived(mark.epoch, subject)
+        level = max(mark.level, mark.is_alone)
+        new = Mark(slot.epoch, False, level, mark.rounds, mark.cause)
+        if has_died:
+            new = Mark(slot.epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
+        trial = Trial(self, f"{slot.epoch}/{subject}", new)
+        if has_died and mark.is_alone:
+            trial.verdict_at = slot.since + (0.0 if slot.storage.clock.is_manual else VERDICT_SECONDS)
+        self._epochs.add(slot.epoch)
+        return trial
+
+    # Groups
+
+    def add(self, trial: Trial) -> None:
+        """Let a trial wait for its group, unless it is only watched."""
+        trial.task = asyncio.current_task()
+        self._by_task[trial.task] = trial
+        if trial.mark.level:
+            self._waiting.setdefault(trial.mark.level, {})[trial] = None
+            self._advance()
+        else:
+            trial.turn.set_result(None)
+
+    def remove(self, trial: Trial) -> None:
+        """Forget a trial."""
+        if self._by_task.get(trial.task) is trial:
+            del self._by_task[trial.task]
+        self._waiting.get(trial.mark.level, {}).pop(trial, None)
+        self._group.discard(trial)
+        self._advance()
+
+    def _advance(self) -> None:
+        self._waiting = {level: trials for level, trials in self._waiting.items() if trials}
+        if not self._group:
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            if self._waiting:
+                self._start_group(max(self._waiting))
+            else:
+                self._started.clear()
+        (self._has_waiters.set if any(self._waiting.values()) else self._has_waiters.clear)()
+
+    def _start_group(self, level: int) -> None:
+        waiting = self._waiting[level]
+        members = list(waiting)[: self._started[level] + 1]
+        self._started[level] += len(members)
+        self._group.update(members)
+        for trial in members:
+            del waiting[trial]
+            trial.mark = trial.mark._replace(is_alone=len(members) == 1)
+            trial.turn.set_result(None)
+        doublings = max(max(trial.mark.rounds for trial in members) - 2, 0)
+        self._timer = self._tasks.start(self._end_group(min(GROUP_SECONDS * 2**doublings, GROUP_SECONDS_MAX)))
+
+    async def _end_group(self, seconds: float) -> None:
+        """Clear the members that are still running after their time, as soon as other suspects wait."""
+        await asyncio.sleep(seconds)
+        await self._has_waiters.wait()
+        cleared = [trial for trial in self._group if trial.on_cleared is not None or not trial.mark.is_alone]
+        for trial in cleared:
+            trial.mark = Mark(trial.mark.epoch, rounds=trial.mark.rounds)
+        # These writes go on if the group ends meanwhile. One that fails stops its attempt.
+        writes = [self._tasks.start(_await(trial.on_cleared)) for trial in cleared if trial.on_cleared is not None]
+        if writes:
+            await asyncio.wait(writes)
+        self._group.difference_update(cleared)
+        self._advance()
+
+    # Workers that survive
+
+    def _has_survived(self, epoch: int, subject: str) -> bool:
+        name = f"{epoch}/{subject}"
+        return any(epoch in worker.survived and name not in worker.blockers for worker in self._table.workers.values())
+
+    def note_blocker(self, task: asyncio.Task[Any] | None) -> None:
+        """Note the task that blocks the event loop. Any thread may call this."""
+        trial = self._by_task.get(task)
+        self._blocker = "" if trial is None else trial.name
+
+    def testify(self, worker: Worker, *, was_blocked: bool) -> Worker:
+        """Return this worker's row with the marks that it has survived, after it has lost its session."""
+        epochs, blocker = sorted(self._epochs), self._blocker if was_blocked else ""
+        self._epochs, self._blocker = set(), ""
+        if was_blocked and not blocker:
+            return worker
+        survived = (*worker.survived, *epochs)[-SURVIVED_MAX:]
+        names = (name for name in (*worker.blockers, blocker) if name and int(name.partition("/")[0]) in survived)
+        return msgspec.structs.replace(worker, survived=survived, blockers=tuple(names))
+
+
+async def _await(function: Callable[[], Awaitable[None]]) -> None:
+    await function()

@@ -11,8 +11,9 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core.records.call_id import fingerprint
 from quorate.app.delivery.fair_queue import QueuePolicy
-from quorate.app.delivery.poison import TRIAL, PoisonDetector, next_step, worker_lost
+from quorate.app.delivery.poison import TRIAL, Mark, PoisonDetector, worker_lost
 from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
@@ -87,7 +88,9 @@ class Reminders(WorkKind):
                 verdict = Later(entry.due)
                 return
             async with contextlib.AsyncExitStack() as stack:
-                if entry.due < item.owned.since and (stop := await begin_trial(state.key, entry, self._poison, stack)):
+                if entry.due < item.owned.state.since and (
+                    stop := await begin_trial(state.key, entry, self._poison, stack)
+                ):
                     verdict = stop
                     return
                 call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
@@ -106,7 +109,7 @@ class Reminders(WorkKind):
 
 async def begin_trial(
     key: KeyState, reminder: Entry, poison: PoisonDetector, stack: contextlib.AsyncExitStack
-) -> Failed | None:
+) -> Failed | Later | None:
     """Mark a reminder that this worker has inherited; see ``poison.py``. Returns the verdict if it must not run now."""
     name, epoch, now = TRIAL + reminder.name, key.slot.epoch, key.slot.storage.clock.now()
 
@@ -125,16 +128,17 @@ async def begin_trial(
     mark = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_Mark)
     if mark is None or mark.due != reminder.due:
         mark = _Mark(reminder.due)
-    step = next_step(mark.epoch, mark.is_alone, epoch)
-    if step == "fail":
+    trial = poison.prepare(key.slot, fingerprint(key.address.key, name), Mark(mark.epoch, mark.is_alone))
+    if trial.verdict_at is not None:
+        if trial.verdict_at > now:
+            return Later(trial.verdict_at)
         pause = backoff(mark.deaths + 1, DEATH_PAUSE_SECONDS, DEATH_PAUSE_SECONDS_MAX)
         mark = _Mark(mark.due, mark.epoch, False, mark.deaths + 1, now + pause)
         await store(mark)
     if mark.retry_at > now:
         return Failed(describe_error(worker_lost(key.shown)), mark.deaths, mark.retry_at)
-    if step == "run alone":
-        await poison.enter()
-        stack.callback(poison.leave)
+    await trial.begin()
+    stack.callback(trial.end)
     stack.push_async_exit(remove_mark)
-    await store(_Mark(mark.due, epoch, step == "run alone", mark.deaths))
+    await store(_Mark(mark.due, epoch, trial.mark.is_alone, mark.deaths))
     return None

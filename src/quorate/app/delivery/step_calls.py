@@ -18,6 +18,7 @@ from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, worker_lost
 from quorate.app.delivery.reminders import begin_trial
+from quorate.app.delivery.work import Later
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
@@ -27,7 +28,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.errors import CallFailed, InvalidArgument, Moved, QuorateError
+from quorate.errors import CallFailed, InvalidArgument, Moved, Overloaded, QuorateError
 
 __all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "verdict_of"]
 
@@ -96,6 +97,10 @@ class StepCall(Incoming):
                 verdict = await begin_trial(state.key, subject, self._poison, stack)
             except QuorateError as error:
                 raise Refused(error) from None
+            if isinstance(verdict, Later):
+                raise Refused(
+                    Overloaded("it was running when a worker lost its slots, and that worker may still be alive")
+                )
             if verdict is not None:
                 raise Refused(worker_lost(f"{state.key.shown}: {self.name}()"))
             return await self._run_code(component, state)

@@ -22,6 +22,8 @@ class Alarm(Protocol):
 class Clock:
     """The system's clock. Tests replace it with one that they can advance."""
 
+    is_manual = False
+    """Whether a test moves the time."""
     can_jump = True
     """Whether the time may jump without affecting timers, so that long waits must read the clock again."""
 

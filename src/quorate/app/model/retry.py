@@ -1,14 +1,18 @@
-"""How often, and how soon, failed work is tried again. Pure."""
+"""How often, and how soon, failed work is tried again."""
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass
-from typing import final
+from typing import Final, final
 
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.model.clock import Clock
 from quorate.errors import InvalidArgument
 
-__all__ = ["Retry", "backoff"]
+__all__ = ["GiveUp", "Retry", "RetryAfter", "backoff"]
+
+JITTER: Final = 0.2
 
 
 def backoff(failures: int, first: float, longest: float) -> float:
@@ -23,11 +27,15 @@ def backoff(failures: int, first: float, longest: float) -> float:
 @final
 @dataclass(frozen=True, init=False)
 class Retry:
-    """What happens to a message whose method fails: ``@q.call(idempotent=True, retry=q.Retry(attempts=3))``.
+    """What happens when a step or the method of a message fails: ``retry=q.Retry(attempts=3)``.
 
-    * ``attempts``: after this many failures the message is set aside, and the next one follows. With None it is never
-      set aside, so no later message from the same sender overtakes it.
+    * ``attempts``: after this many failures a step has failed, and a message is set aside, so that the next one
+      follows. With None there is no limit, and no later message from the same sender overtakes it.
     * ``pause``: the pause after the first failure. It doubles with each further one, up to ``pause_max``.
+    * ``pause_max``: by default 60 seconds, or ``pause`` if that is longer. So a ``pause`` of a minute or more never
+      doubles unless you pass this too.
+
+    Each pause is shortened at random by up to a fifth, so that work that failed together does not return together.
 
     Raises InvalidArgument.
     """
@@ -50,3 +58,24 @@ class Retry:
         object.__setattr__(self, "attempts", attempts)
         object.__setattr__(self, "pause", first)
         object.__setattr__(self, "pause_max", longest)
+
+    def pause_after(self, failures: int, clock: Clock) -> float:
+        """Return the seconds until the next attempt. Under a test's clock they are exact."""
+        seconds = backoff(failures, self.pause, self.pause_max)
+        return seconds if clock.is_manual else seconds * (1 - JITTER * _random.random())
+
+
+_random: Final = random.SystemRandom()
+"""The global generator belongs to the user, and a fork would copy its state."""
+
+
+class RetryAfter(Exception):
+    """Raise this in a step to repeat it after ``duration``, as a ``Retry-After`` header asks. No attempt is counted."""
+
+    def __init__(self, duration: Duration) -> None:
+        super().__init__(duration)
+        self.seconds: Final = to_seconds(duration, "duration")
+
+
+class GiveUp(Exception):
+    """Raise this in a step, with the reason, to make this attempt its last. A compensation makes its run stuck."""

@@ -103,6 +103,8 @@ class Membership:
         hand_over: AskToTakeOver,
         excludes_older: bool = False,
         check: Callable[[], Awaitable[None]] | None = None,
+        on_lost: Callable[[Worker], Worker] = lambda worker: worker,
+        finish: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
         self.worker = worker
         """The row that other workers see. It has no name until the worker has joined for the first time."""
@@ -112,6 +114,10 @@ class Membership:
         self._declarations = declarations
         self._ttl = ttl
         self._check = check
+        self._on_lost = on_lost
+        """Returns the row with which the worker joins again after it has lost its session."""
+        self._finish = finish
+        """Waits, until a deadline, for the work that a leaving worker still needs its session for."""
         self._excludes_older = excludes_older
         self._ask_to_take_over = hand_over
         self._placer: Placer | None = None
@@ -233,6 +239,7 @@ class Membership:
             finally:
                 limiter.cancel()
             self._host.drop_all()
+            self.worker = self._on_lost(self.worker)
             _log.warning("the worker %s lost its session and joins again", self.worker.name)
             self._session = None
             with contextlib.suppress(QuorateError):
@@ -483,6 +490,8 @@ class Membership:
         if session is not None and session.alive:
             with contextlib.suppress(QuorateError):
                 await self._leave(session, deadline)
+            if self._finish is not None:
+                await self._finish(deadline)
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])

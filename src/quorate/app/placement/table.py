@@ -84,6 +84,10 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the worker understands ``Extra.after``, so that several messages of a pair may be in flight."""
     version: str = ""
     """The version of the user's program, from ``App(version=)``."""
+    survived: tuple[int, ...] = ()
+    blockers: tuple[str, ...] = ()
+    """The epochs that it has lost with a session although it lived on, and the attempts that had blocked its event loop
+    then; see ``delivery/poison.py``."""
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)

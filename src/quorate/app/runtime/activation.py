@@ -15,7 +15,7 @@ from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.model.extensions import CallInfo
 from quorate.app.runtime.environment import Environment
-from quorate.app.runtime.invocation import InternalCall, Invocation, Refused
+from quorate.app.runtime.invocation import Hold, Holder, InternalCall, Invocation, Refused
 from quorate.app.runtime.mailbox import Mailbox
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timers import Timer
@@ -205,6 +205,9 @@ class Activation(Mailbox):
             if stream.task is not None:
                 stream.task.cancel()
             stream.fail(RequestTimeout(f"{self} was deactivated"))
+        for call in self.waiting:
+            if isinstance(call, InternalCall) and call.is_transaction:  # its holder waits for it
+                call.fail(Moved(f"{self} is being deactivated"))
         while self._running or self._uncommitted:
             self._idle = asyncio.Event()
             await self._idle.wait()
@@ -239,6 +242,46 @@ class Activation(Mailbox):
         self.state.attempted_writes += 1
         return self.state.send(new_message(self.state, method, arguments, named))
 
+    # For background work
+
+    def hold(self, holder: Holder) -> Hold:
+        """Keep the key from becoming idle until :meth:`release_hold`. A deactivation tells the holder, and waits."""
+        self._streams[hold := Hold(holder)] = None
+        if self.ending is not None:
+            hold.fail(Moved(f"{self} is being deactivated"))
+        return hold
+
+    def release_hold(self, hold: Hold) -> None:
+        """End a hold."""
+        del self._streams[hold]
+
+    @property
+    def streams(self) -> int:
+        """The number of open streams and holds."""
+        return len(self._streams)
+
+    async def transact(self, name: str, limit: float, function: Callable[[], Awaitable[None]]) -> None:
+        """Run a function in the key's turn, and wait until its writes have been committed together."""
+
+        async def run(call: InternalCall, component: Component[Any], state: StateView) -> None:
+            state.begin(call)
+            try:
+                await function()
+                state.commit()
+            except BaseException as error:
+                state.abort()
+                if isinstance(error, QuorateError):
+                    raise Refused(error) from None
+                raise
+
+        if self.ending is not None:
+            raise Moved(f"{self} is being deactivated")
+        call = InternalCall("hook", name, limit, run)
+        call.is_transaction = True
+        self.receive_own(call)
+        if (error := await call.outcome) is not None:
+            raise error
+
     # Ending
 
     def end(self, reason: str, deadline: float | None = None) -> asyncio.Future[None]:
@@ -272,8 +315,10 @@ class Activation(Mailbox):
         await self.drain()
         if reason == "failed" and self.state.eraser is not None and self.state.refusal is None:
             reason = "erased"
+        until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline
+        for hold in [stream for stream in self._streams if isinstance(stream, Hold)]:
+            await hold.holder.finish(until)
         if self._has_hook:
-            until = time.monotonic() + DEACTIVATE_SECONDS if deadline is None else deadline
             limit = max(until - time.monotonic(), CANCEL_SECONDS)
             await self.run_now(
                 InternalCall("hook", "on_deactivate", limit, lambda *_: self.component.on_deactivate(reason, until))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, final
+from typing import Any, Protocol, final
 
 from quorate.app.core._core import BaseInvocation, Refused
 from quorate.app.model.component import Component
@@ -14,7 +14,7 @@ from quorate.app.model.functions import resolve
 from quorate.app.state.view import StateView
 from quorate.errors import Overloaded, QuorateError
 
-__all__ = ["InternalCall", "Invocation", "Refused"]
+__all__ = ["Hold", "Holder", "InternalCall", "Invocation", "Refused"]
 
 
 class Invocation(BaseInvocation):
@@ -53,3 +53,26 @@ class InternalCall(Invocation):
         """See :class:`Invocation`."""
         if not self.outcome.done():
             self.outcome.set_result(error)
+
+
+class Holder(Protocol):
+    """Background work that keeps a key active; see :meth:`Activation.hold`."""
+
+    def close(self) -> None:
+        """The key is being deactivated, and starts no more transactions. Other writes may still succeed."""
+
+    async def finish(self, deadline: float) -> None:
+        """The key's calls have ended. Its writes are refused when this returns, which should be by ``deadline``."""
+
+
+@final
+class Hold(Invocation):
+    """Keeps its key active in the way of an open stream, which also ends with the deactivation."""
+
+    def __init__(self, holder: Holder) -> None:
+        super().__init__("hook", "hold", None)
+        self.holder = holder
+
+    def answer(self, result: Any, error: QuorateError | None) -> None:
+        """See :class:`Invocation`."""
+        self.holder.close()

@@ -20,7 +20,7 @@ __all__ = ["OwnedSlot"]
 class OwnedSlot(BaseOwnedSlot):
     """One period of owning a slot. Claiming the slot again creates a new object with a new epoch."""
 
-    __slots__ = ("definition", "is_adopted", "is_moving", "nested_from", "running_jobs", "since", "slot_id", "state")
+    __slots__ = ("definition", "is_adopted", "is_moving", "nested_from", "running_jobs", "slot_id", "state")
 
     def __init__(
         self,
@@ -34,7 +34,6 @@ class OwnedSlot(BaseOwnedSlot):
         self.slot_id: SlotId = (definition.name, slot)
         self.epoch = epoch
         self.state = SlotState(storage, self.slot_id, epoch, functools.partial(written, self))
-        self.since = storage.clock.now()
         self.is_adopted = False
         """Whether it is the slot of a daemon that is gone, which this worker owns only to empty its outbox."""
         self.closing = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import math
 import sys
 import threading
 import time
@@ -28,10 +29,15 @@ _log = logging.getLogger("quorate.app")
 class Watchdog:
     """A timer in the running event loop, and a thread that watches it.
 
-    ``functions`` are the user's functions, each with its name for the log.
+    ``functions`` are the user's functions, each with its name for the log. The thread calls ``on_block`` with the task
+    that blocks the loop.
     """
 
-    def __init__(self, functions: Iterable[tuple[str, Callable[..., Any]]]) -> None:
+    def __init__(
+        self, functions: Iterable[tuple[str, Callable[..., Any]]], on_block: Callable[[asyncio.Task[Any] | None], None]
+    ) -> None:
+        self._on_block = on_block
+        self._unblocked_at = -math.inf
         self._names: dict[CodeType, list[str]] = {}
         for name, function in functions:
             if code := getattr(inspect.unwrap(function), "__code__", None):
@@ -55,8 +61,15 @@ class Watchdog:
         """Return whether the loop is late, or was so at its last beat."""
         return self._was_late or now > self._due + LATE_SECONDS
 
+    def was_blocked(self) -> bool:
+        """Return whether the loop has just been blocked for a long time."""
+        now = time.monotonic()
+        return now > self._due + BLOCKED_SECONDS or now < self._unblocked_at + BLOCKED_SECONDS
+
     def _beat(self) -> None:
         now = time.monotonic()
+        if now > self._due + BLOCKED_SECONDS:
+            self._unblocked_at = now
         self._was_late, self._due = now > self._due + LATE_SECONDS, now + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
 
@@ -78,6 +91,7 @@ class Watchdog:
         ours = [(frame.f_code, line) for frame, line in frames if frame.f_code in self._names]
         if needs_method and not ours:
             return False
+        self._on_block(asyncio.current_task(self._loop))
         code, line = ours[0] if ours else (innermost.f_code, frames[0][1])
         _log.warning(
             "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and will lose its slots; "

@@ -128,7 +128,8 @@ class SlotState:
     """
 
     __slots__ = (
-        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_compact", "keys", "slot_id", "storage", "written",
+        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_compact", "keys", "since", "slot_id", "storage",
+        "written",
     )  # fmt: skip
 
     def __init__(
@@ -137,6 +138,7 @@ class SlotState:
         self.storage = storage
         self.slot_id = slot_id
         self.epoch = epoch
+        self.since = storage.clock.now()
         self.written = written
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, final
 
@@ -22,19 +22,20 @@ from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
-from quorate.app.delivery.poison import next_step, worker_lost
+from quorate.app.delivery.poison import Mark, Trial, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
-from quorate.app.model.retry import Retry, backoff
+from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
+from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
-from quorate.app.state.store import Address
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
-from quorate.app.workflows.program import StepContext
-from quorate.app.workflows.replay import Replay, Step, is_workflow
-from quorate.errors import CallFailed, InvalidArgument, Overloaded, QuorateError, Unreachable
+from quorate.app.workflows.program import Program, StepContext
+from quorate.app.workflows.replay import Fault, Step, different_arguments, is_workflow
+from quorate.app.workflows.stored import StoredRun
+from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
 __all__ = ["Attempt", "Site"]
 
@@ -42,94 +43,113 @@ FAILURES_KEPT: Final = 10
 SHOWN_BYTES_MAX: Final = 2048
 """Longer arguments are not stored: a replay needs only their digest."""
 PREVENTED_SECONDS_MAX: Final = 10.0
-ALONE_SECONDS: Final = 5.0
-"""How long a step that is suspected of crashing its worker runs alone before the next suspect may start.
-
-A step may take minutes, and a worker may have hundreds.
-"""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 
 class Site(NamedTuple):
-    """The context that the attempts of one loaded run share. ``store`` writes the entry of an open step."""
+    """What the attempts of a loaded run share. ``on_end`` gets an attempt's fault, or an error of the run's store."""
 
     engine: Engine
-    replay: Replay
-    address: Address
-    incarnation: str
-    epoch: int
-    value_max: int
-    store: Callable[[str, JournalEntry], Awaitable[None]]
+    program: Program
+    activation: Activation
+    stored: StoredRun
+    on_end: Callable[[Fault | None, QuorateError | None], None]
 
 
 @final
 class Attempt:
     """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
-    __slots__ = ("_is_late", "_is_stopped", "_site", "_task", "entry", "is_inherited", "step")
+    __slots__ = (
+        "_id", "_instance", "_interruptible", "_is_late", "_site", "_trial", "_was_abandoned", "entry", "fault",
+        "has_result", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
+    )  # fmt: skip
 
-    def __init__(self, site: Site, step: Step, entry: JournalEntry | None, is_inherited: bool) -> None:
-        self.step = step
+    task: asyncio.Task[None]
+
+    def __init__(self, site: Site, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool) -> None:
+        record = site.stored.record
+        self.key, self.step = step.key, step
         self.is_inherited = is_inherited
-        self.entry = entry = entry or JournalEntry(step.kind, step.name, 0.0)
+        self.entry = entry = entry or JournalEntry(step.kind, step.name, 0.0, generation=record.generation)
         entry.started, entry.line, entry.digest, entry.until = site.engine.clock.now(), step.line, step.digest, None
         entry.arguments = step.arguments if len(step.arguments) <= SHOWN_BYTES_MAX else b""
-        entry.is_compensation = step.is_compensation
+        entry.is_compensation, entry.shape = step.is_compensation, step.shape
+        self.fault: Fault | None = None
+        """Why the run has to be stuck."""
+        self.has_result = self.is_executing = self.is_stopped = self._is_late = self._was_abandoned = False
+        name = fingerprint(step.key, entry.generation) if entry.generation else fingerprint(step.key)
+        self._id = f"{record.incarnation}-{name[:16]}"
         self._site = site
-        self._task: asyncio.Task[Any] | None = None
-        """Set while the attempt may be interrupted."""
-        self._is_late = self._is_stopped = False
+        self._instance = instance
+        self._interruptible: asyncio.Task[Any] | None = None
+        self._trial: Trial | None = None
 
     @property
-    def _id(self) -> str:
-        return f"{self._site.incarnation}-{fingerprint(self.step.key)[:16]}"
+    def can_outlast_move(self) -> bool:
+        """Whether the user's code is running, and is meant to go on."""
+        return self.is_executing and not self.is_stopped
 
-    def interrupt(self) -> None:
+    def _interrupt(self) -> None:
         """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
-        if self._task is not None:
-            self._task.cancel()
+        if self._interruptible is not None:
+            self._interruptible.cancel()
+
+    def abandon(self) -> None:
+        """Interrupt the attempt once, because the run has given its step up. It still gets a result."""
+        if not self._was_abandoned:
+            self.step.is_abandoned = self._was_abandoned = True
+            self._interrupt()
 
     def stop(self) -> None:
         """End the attempt without a result, because the run is leaving this worker or is stuck."""
-        self._is_stopped = True
-        self.interrupt()
+        self.is_stopped = True
+        self._interrupt()
 
-    async def run(self) -> bool:
-        """Make the attempt, and return whether ``entry`` has its result. Raises if the run's own store fails."""
+    def confirm(self) -> None:
+        """Do nothing. An attempt in another worker has to be told that its result is stored."""
+
+    async def run(self) -> None:
+        """Make the attempt, and set ``has_result`` if ``entry`` has one. Raises if the run's own store fails."""
         step, entry = self.step, self.entry
-        if not (self._is_stopped or step.is_abandoned or entry.error):
-            self._task = asyncio.current_task()
+        self._site.program.extensions.resume(step.headers)
+        if not (self.is_stopped or step.is_abandoned or entry.error or entry.value):
+            self._interruptible = asyncio.current_task()
             try:
                 await (self._run_step() if step.kind == "step" else self._run_call())
             except asyncio.CancelledError:
-                if not (self._is_stopped or step.is_abandoned):
+                if not (self.is_stopped or step.is_abandoned):
                     raise
             finally:
-                self._task = None
-        if not entry.value and not self._is_stopped:
+                self._interruptible, self.is_executing = None, False
+        if not entry.value and not self.is_stopped:
             if step.is_abandoned:
                 entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
             if entry.error is not None and step.kind == "call":
                 await self._skip(entry.error)
             elif entry.error is not None:
                 entry.until = None
-        if entry.until is None and (entry.value or (entry.error and not self._is_stopped)):
-            entry.ended, entry.epoch, entry.is_alone = self._site.engine.clock.now(), 0, False
-        return entry.ended is not None or entry.until is not None
+        if entry.until is None and (entry.value or (entry.error and not self.is_stopped)):
+            entry.ended = self._site.engine.clock.now()
+        self.has_result = entry.ended is not None or entry.until is not None
+        if self._trial is not None or (entry.ended is not None and entry.level):  # the worker has survived
+            self.end_trial()
+            if not self.has_result and self._site.stored.record.ended is None:
+                await self._store_mark()
 
     # Results
 
     def _succeed(self, value: bytes) -> None:
-        if len(value) > self._site.value_max:
+        if len(value) > (value_max := self._site.stored.value_max):
             self._refuse(
-                f"the result of {self.step.name} has {len(value):,} bytes, and at most {self._site.value_max:,} fit: "
+                f"the result of {self.step.name} has {len(value):,} bytes, and at most {value_max:,} fit: "
                 "store the data elsewhere, and return a reference to it"
             )
         else:
             self.entry.value, self.entry.error, self.entry.until = value, None, None
 
     def _refuse(self, reason: str, line: str = "") -> None:
-        self._site.replay.refuse(reason, line or self.step.line)
+        self.fault = Fault(reason, line or self.step.line)
 
     def _note(self, text: str) -> float:
         entry, now = self.entry, self._site.engine.clock.now()
@@ -141,86 +161,124 @@ class Attempt:
         pause = backoff(self.entry.prevented, 1.0, PREVENTED_SECONDS_MAX)
         self.entry.until = self._note(f"prevented: {error}") + pause
 
-    def _fail(self, failure: CallFailed, policy: Retry) -> None:
-        step, entry = self.step, self.entry
+    def _fail(self, failure: CallFailed, policy: Retry, *, is_last: bool = False) -> None:
+        step, entry, clock = self.step, self.entry, self._site.engine.clock
         name, text = failure.original.type, shorten(failure.original.text)
         entry.attempts += 1
-        is_declared = 0 < len(failure._declared) <= self._site.value_max
-        if is_declared and step.is_compensation:
+        is_declared = 0 < len(failure._declared) <= self._site.stored.value_max
+        if (is_declared or is_last) and step.is_compensation:
             self._refuse(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
-        elif is_declared:
+            return
+        if is_declared:
             entry.error = Error("declared", f"{name}: {text}", name, text, failure._declared)
+            return
+        now = self._note(f"{name}: {text}")
+        if step.is_compensation:
+            policy = Retry(attempts=None, pause=policy.pause or 1.0, pause_max=policy.pause_max or 60.0)
+        if not is_last and (policy.attempts is None or entry.attempts < policy.attempts):
+            entry.until = now + policy.pause_after(entry.attempts, clock)
+            return
+        message = f"{step.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
+        if step.kind == "step" and step.policy.on_exhausted == "stuck":
+            entry.attempts, entry.until = 0, now
+            self._refuse(f"{message}; remove the cause, and resume the run")
         else:
-            now = self._note(f"{name}: {text}")
-            if step.is_compensation:
-                entry.until = now + backoff(entry.attempts, policy.pause or 1.0, policy.pause_max or 60.0)
-            elif policy.attempts is None or entry.attempts < policy.attempts:
-                entry.until = now + backoff(entry.attempts, policy.pause, policy.pause_max)
-            else:
-                attempts = f"{entry.attempts} attempt{'s' * (entry.attempts > 1)}"
-                entry.error = Error("StepFailed", f"{step.name} failed after {attempts}: {name}: {text}", name, text)
+            entry.error = Error("StepFailed", message, name, text)
 
     # Steps
 
     async def _run_step(self) -> None:
-        site, step, entry = self._site, self.step, self.entry
-        limits = site.engine.limits(site.replay.program, step)
-        if not (limits or self.is_inherited or entry.epoch or entry.is_alone):
+        site, entry = self._site, self.entry
+        limits, needs_trial = site.engine.limits(site.program, self.step), self.is_inherited or any(self._mark)
+        if not (limits or needs_trial):
             await self._invoke()
             return
         async with contextlib.AsyncExitStack() as stack:
             for limit in limits:
                 await stack.enter_async_context(limit)
+            if site.engine.is_stopping or (needs_trial and not await self._begin_trial()):
+                return
             entry.started = site.engine.clock.now()
-            if not (self.is_inherited or entry.epoch or entry.is_alone) or await self._begin_trial(stack):
-                await self._invoke()
-                entry.epoch, entry.is_alone = 0, False
+            await self._invoke()
 
-    async def _begin_trial(self, stack: contextlib.AsyncExitStack) -> bool:
+    @property
+    def _mark(self) -> Mark:
+        entry = self.entry
+        return Mark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
+
+    def _set_mark(self, mark: Mark) -> None:
+        entry = self.entry
+        entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
+
+    async def _begin_trial(self) -> bool:
         """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
-        site, entry, poison = self._site, self.entry, self._site.engine.poison
-        trial = (
-            "run alone" if entry.is_alone and not entry.epoch else next_step(entry.epoch, entry.is_alone, site.epoch)
-        )
-        if trial == "fail":
-            entry.epoch = 0  # it stays a suspect, so that each further crash counts
+        site = self._site
+        trial = site.engine.poison.prepare(site.stored.state.key.slot, self._id, self._mark)
+        if trial.verdict_at is not None and trial.verdict_at > site.engine.clock.now():
+            self.entry.until = trial.verdict_at
+            return False
+        if trial.verdict_at is not None:
+            self._set_mark(trial.mark._replace(epoch=0, cause=0))  # it stays a suspect
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
-        while trial == "run alone":
-            with contextlib.suppress(Overloaded):
-                await poison.enter()
-                turn = stack.enter_context(contextlib.ExitStack())
-                turn.callback(poison.leave)
-                stack.callback(asyncio.get_running_loop().call_later(ALONE_SECONDS, turn.close).cancel)
-                break
-        entry.epoch, entry.is_alone = site.epoch, trial == "run alone"
-        task, self._task = self._task, None  # interrupting a write would replace the instance
-        await site.store(self.step.key, entry)
-        self._task = task
-        return not (self._is_stopped or self.step.is_abandoned)
+        await trial.begin(is_patient=True)
+        self._trial, trial.on_cleared = trial, self._clear_mark
+        task, self._interruptible = self._interruptible, None  # interrupting a write would replace the instance
+        try:
+            await self._store_mark()
+        except BaseException:
+            self.end_trial()
+            raise
+        self._interruptible = task
+        return not (self.is_stopped or self.step.is_abandoned or site.engine.is_stopping)
+
+    async def _store_mark(self) -> None:
+        if self._trial is not None:
+            self._set_mark(self._trial.mark)
+        await self._site.stored.write(self.key, self.entry)
+
+    async def _clear_mark(self) -> None:
+        try:
+            if self._trial is not None:
+                await self._store_mark()
+        except QuorateError as error:
+            self._site.on_end(None, error)
+
+    def end_trial(self) -> None:
+        """Remove the mark from the entry, and let the next suspects run."""
+        if self._trial is not None:
+            self._trial.end()
+        self._trial = None
+        self._set_mark(Mark())
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
-        program, environment, method = site.replay.program, site.engine.environment, step.method
-        extensions, context = program.extensions, StepContext(step.name, program, self._id)
+        program, environment, method = site.program, site.engine.environment, step.method
+        extensions, context = program.extensions, StepContext(step.name, program, self._id, self.entry.attempts + 1)
         context.runtime, context.deadline = environment.runtime, time.monotonic() + step.policy.timeout
-        proceed = functools.partial(method.start, site.replay.instance, method.decode_arguments(step.arguments))
+        proceed = functools.partial(method.start, self._instance, method.decode_arguments(step.arguments))
         token, finishes = current.set(context), []
         current_headers.set(step.headers)
         environment.deadlines.add(context.deadline, Attempt._time_out, self)
         failure: CallFailed | None = None
+        decision: RetryAfter | GiveUp | None = None
+        self.is_executing = True
         try:
             if extensions.middleware or extensions.observers:
-                call = CallInfo("step", program.name, site.replay.id, step.name, MappingProxyType(step.headers or {}))
+                call = CallInfo(
+                    "step", program.name, self._instance.id, step.name, MappingProxyType(step.headers or {})
+                )
                 finishes = extensions.observe(call)
                 result = await resolve(extensions.around(call, proceed))
             else:
                 result = await proceed()
         except GeneratorExit:
             raise
+        except (RetryAfter, GiveUp) as error:
+            decision, failure = error, CallFailed(str(error), type=type(error).__name__, text=str(error))
         except BaseException as error:
-            where = f"{program.name} {site.replay.id!r}: the step {step.name}()"
-            if isinstance(error, asyncio.CancelledError) and (self._is_stopped or step.is_abandoned):
+            where = f"{program.name} {self._instance.id!r}: the step {step.name}()"
+            if isinstance(error, asyncio.CancelledError) and (self.is_stopped or step.is_abandoned):
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")
                 raise
             if isinstance(error, asyncio.CancelledError) and self._is_late:
@@ -237,17 +295,19 @@ class Attempt:
         elif failure is None:
             self.entry.attempts += 1
             self._encode_result(result)
+        elif isinstance(decision, RetryAfter):
+            self.entry.until = site.engine.clock.now() + decision.seconds
         elif failure._is_prevented:
             self._prevent(failure)
         else:
-            self._fail(failure, step.policy.retry)
+            self._fail(failure, step.policy.retry, is_last=decision is not None)
 
     def _time_out(self) -> None:
         site, self._is_late = self._site, True
         reason = f"it ran past its limit of {self.step.policy.timeout:g} s at {self.step.line}"
-        definition, shown = site.replay.program.cls.__quorate__, f"{site.address.component} {site.replay.id!r}"
+        definition, shown = site.program.cls.__quorate__, site.stored.state.key.shown
         site.engine.environment.problems.count("interrupted", definition, shown, self.step.name, reason)
-        self.interrupt()
+        self.task.cancel()
 
     def _encode_result(self, result: Any) -> None:
         method = self.step.method
@@ -289,7 +349,6 @@ class Attempt:
 
     async def _skip(self, error: Error) -> None:
         """Make sure that the call cannot take effect later, unless it already did. The receiver stores the error."""
-        self._task = None
         try:
             answer = await self._send(msgspec.msgpack.encode(error), skip=True)
         except QuorateError as problem:
@@ -303,7 +362,7 @@ class Attempt:
         if verdict == SKIPPED:
             entry.error, entry.until = msgspec.msgpack.decode(data, type=Error), None
         elif verdict == DIFFERENT:
-            self._site.replay.refuse_arguments(step)
+            self._refuse(different_arguments(step))
         elif verdict == ERASED and not (is_workflow(step.reference) or step.is_abandoned):
             self._refuse(
                 f"{step.name} has taken effect, but its result was erased with its key before the run could store it: "
@@ -323,15 +382,13 @@ class Attempt:
         call.signature = method.signature
         call.extra = extra = Extra(step.headers)
         if step.kind == "call":
-            call.idempotency_key = (caller_of(site.address, self._id), 0, 0)
+            address, entry = site.stored.state.key.address, self.entry
+            call.idempotency_key = (caller_of(address, self._id), 0, 0)
             extra.retention, extra.digest, extra.message, extra.skip = HOLD_SECONDS, step.digest, STEP, skip
-            extra.sender, extra.after = (site.address.component, site.address.slot, b""), site.epoch
-            extra.inherited = int(self.is_inherited or self.entry.prevented > 0 or self._has_lost_worker())
+            extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
+            extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)  # a receiver may have died
 
         def doubt(answer: object) -> None:
             extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver
 
         return bytes(await engine.caller.send(reference, method, call, doubt))
-
-    def _has_lost_worker(self) -> bool:
-        return any(failure.text.startswith("WorkerLost") for failure in self.entry.failures)

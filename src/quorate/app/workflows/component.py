@@ -13,36 +13,57 @@ import msgspec
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.wire import STEP
 from quorate.app.model.component import Component
+from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, get_mark, read, stream
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
-from quorate.app.runtime.invocation import Refused
-from quorate.app.state.runs import RUNNING
+from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.workflows.driver import Driver
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
-from quorate.app.workflows.journal import CHILD, VERSION, Error, JournalEntry, Parent, RunRecord, Status, WorkflowStatus
+from quorate.app.workflows.journal import (
+    CHILD,
+    INPUT,
+    VERSION,
+    Error,
+    JournalEntry,
+    Parent,
+    RunRecord,
+    Status,
+    WorkflowStatus,
+)
 from quorate.app.workflows.program import POLICY, Program
+from quorate.app.workflows.repair import find_position
 from quorate.app.workflows.stored import StoredRun
 from quorate.app.workflows.workflow import Workflow
-from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Rejected, Unsupported
+from quorate.errors import (
+    ConfigError,
+    InvalidArgument,
+    LimitExceeded,
+    NoSuchRun,
+    Overloaded,
+    QuorateError,
+    Rejected,
+    RunEnded,
+    Unsupported,
+)
 from quorate.limits import SLOTS_MAX
-from quorate.mapping import models
 
 __all__ = ["JournalPage", "Runs", "define_workflow", "find_runs"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
-FINISH_SECONDS: Final = 2.0
-"""How long a move waits for running steps. The next owner repeats the others."""
 PAGE_ENTRIES: Final = 500
 PAGE_BYTES: Final = 1 << 20
-_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "terminate")
+_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "repair", "terminate")
 """Middleware and observers do not see these."""
+_LATER_NAMES: Final = {"resume", "__getattr__"}
+"""Methods of the handle that Quorate 0.3 did not have, and that a step may therefore be named after."""
 
 
 class _SignalName(msgspec.Struct):
@@ -90,18 +111,11 @@ class Runs(Component[str]):
                 raise Refused(error) from None
             if not self._is_loaded:  # a stream runs concurrently with calls
                 self._stored, self._is_loaded = stored, True
-                self._activation._needs_hook = False  # only a loaded run needs on_deactivate()
         return self._stored
-
-    async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Give running steps a moment to finish."""
-        if (driver := self._driver) is not None:
-            await asyncio.wait([driver.task], timeout=min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0)))
-            await driver.interrupt(0.25)
 
     async def on_reminder(self, name: str) -> None:
         """Load a run that has lost its worker or whose time has come, or clean up after its end."""
-        stored, is_timer = await self._load(), name.encode() != RUNNING
+        stored = await self._load()
         if not stored.exists:
             return
         self.__quorate_program__.extensions.resume(stored.record.headers)
@@ -114,29 +128,32 @@ class Runs(Component[str]):
                     await stored.save()  # if this fails too, the reminder backs off before a useless replay
                 driver = self._create_driver()
                 try:
-                    await driver.load()  # here, so that the trial of the reminder covers code that crashes the worker
+                    if not stored.record.is_repairing:
+                        await driver.load()  # here, so that the reminder's trial covers code that crashes the worker
                 except BaseException:
+                    driver.stop()
                     driver.unload()
                     raise
                 self._driver = driver
                 driver.start()
-            self._driver.poke(has_timer_fired=is_timer)
+            self._driver.poke()
 
-    def _create_driver(self) -> Driver:
-        self._activation._needs_hook = True
-        return Driver(self.engine, self.__quorate_program__, self._activation, self._stored, self._on_driver_end)
+    def _create_driver(self, *, was_waiting: bool = False) -> Driver:
+        site = (self.engine, self.__quorate_program__, self._activation, self._stored)
+        return Driver(*site, self._on_driver_end, was_waiting=was_waiting or self._stored.record.is_waiting)
 
     def _on_driver_end(self) -> None:
-        self._driver, self._activation._needs_hook = None, False
+        self._driver = None
         for waiter in self._waiters or ():
             if not waiter.done() and self._stored.record.ended is not None:
                 waiter.set_result(None)
 
     async def _wake(self, **fields: Any) -> None:
         """Change the record, and notify the run's driver. A stuck run stays as it is."""
+        was_waiting = self._stored.record.is_waiting
         await self._stored.save(is_waiting=False, **fields)
         if self._driver is None and self._stored.record.status == "running":
-            self._driver = self._create_driver()
+            self._driver = self._create_driver(was_waiting=was_waiting)
             self._driver.start()
         if self._driver is not None:
             self._driver.poke()
@@ -144,31 +161,41 @@ class Runs(Component[str]):
     async def _record(self, *, is_running: bool = False) -> RunRecord:
         if not (await self._load()).exists:
             text = f"{self._activation} does not exist: it was never started, or its retention has passed"
-            raise Refused(InvalidArgument(text))
+            raise Refused(NoSuchRun(text))
         record = self._stored.record
         if is_running and record.ended is not None:
-            raise Refused(InvalidArgument(f"{self._activation} has ended as {record.status}, so nothing was changed"))
+            raise Refused(RunEnded(f"{self._activation} has ended as {record.status}, so nothing was changed"))
         return record
 
     # For programs
 
     async def _start(self, input: Any) -> None:
         program, stored = self.__quorate_program__, await self._load()
-        digest = program.extensions.codec.digest(input, models.is_generated)
         with _refusing():
             if not stored.exists:
                 data = program.encode(input, program.input_type, "the input")
                 stored.check_size(data, "the input")
-                entry = await stored.start(data, digest, program.extensions.outgoing_headers())
+                entry = await stored.start(data, *program.describe_input(input), program.extensions.outgoing_headers())
                 self._driver = self._create_driver()
                 self._driver.start(entry)
-            elif stored.record.digest != digest:
-                raise InvalidArgument(f"{self._activation} was started with another input: use a new id for a new run")
+                return
+            first = await stored.journal.get(INPUT)
+            is_first = first is not None and first.started == stored.record.started  # or the run has restarted
+            difference = program.input_difference(input, stored.record, first.value if first and is_first else None)
+            if difference is not None:
+                where = f" ({difference})" if difference else ""
+                raise InvalidArgument(
+                    f"{self._activation} was started with another input{where}: use a new id for a new run"
+                )
 
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
         program, role = self.__quorate_program__, f"the signal {signal.name}"
+        if (await self._record()).ended is not None and _is_message():  # no caller could be told
+            problems, reason = self.engine.environment.problems, f"{role} has arrived after the end of its run"
+            problems.count("dropped", self._stored.state.definition, repr(self._activation), "signal", reason)
+            return
         await self._record(is_running=True)
         with _refusing():
             if signal.name not in program.signals:
@@ -207,7 +234,7 @@ class Runs(Component[str]):
         record = self._stored.record
         if record.ended is not None:
             yield await self._stored.outcome()
-            if has_waited and not self._waiters and len(self._activation._streams) == 1:
+            if has_waited and not self._waiters and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
@@ -237,7 +264,7 @@ class Runs(Component[str]):
             await stored.journal.put(CHILD + step, outcome)
             await self._wake()
             if self._driver is not None:
-                self._driver.children[step] = outcome
+                self._driver.add_child(step, outcome)
 
     # For operators
 
@@ -258,19 +285,46 @@ class Runs(Component[str]):
 
     @call(idempotent=True)
     async def resume(self) -> None:
-        """Try a stuck run again."""
-        if (await self._record(is_running=True)).status != "stuck":
-            raise Refused(InvalidArgument(f"{self._activation} is not stuck, so nothing was changed"))
-        await self._wake(status="running", reason="", line="")
+        """Try a stuck run again, or give a failed one fresh attempts."""
+        record = await self._record()
+        if record.status == "stuck":
+            await self._wake(
+                status="running", reason="", line="", repairs=self._stored.note_repair(None, record.steps + 1)
+            )
+        else:
+            await self._repair(None)
+
+    @call(idempotent=True)
+    async def repair(self, from_step: int) -> None:
+        """Let a stuck or failed run forget its outcomes from a position on. Workers before Quorate 0.4 lack this."""
+        await self._repair(from_step)
+
+    async def _repair(self, from_step: int | None) -> None:
+        record, stored, shown = await self._record(), self._stored, repr(self._activation)
+        if record.status != "failed" and (await self._record(is_running=True)).status != "stuck":
+            raise Refused(InvalidArgument(f"{shown} is not stuck and has not failed, so nothing was changed"))
+        with _refusing():
+            position = find_position(shown, {key: entry async for key, entry in stored.journal.items()}, from_step)
+            await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
+            if record.ended is not None and record.parents:
+                raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
+            await stored.begin_repair(from_step, position)
+            await self._wake()
 
     @call(idempotent=True)
     async def terminate(self) -> None:
         """End the run without running any of its code or compensations."""
         await self._record(is_running=True)
         if self._driver is not None:
-            self._driver.conclude()
+            self._driver.end()
         await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
         self._on_driver_end()
+
+
+def _is_message() -> bool:
+    """Return whether the running call has come from an outbox, and not from a caller or another run."""
+    context = current.get()
+    return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP
 
 
 def _release(waiter: asyncio.Future[None]) -> None:
@@ -309,7 +363,7 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         raise ConfigError(f"{cls!r} is not a workflow: derive the class from q.Workflow[Input, Result]")
     if cls.run is Workflow.run or not inspect.iscoroutinefunction(inspect.unwrap(cls.run)):
         raise ConfigError(f"{cls.__name__} has nothing to run: write `async def run(self, input)`")
-    reserved = {*dir(Workflow), *vars(WorkflowHandle)}
+    reserved = {*dir(Workflow), *vars(WorkflowHandle)} - _LATER_NAMES
     for name, member in inspect.getmembers(cls, inspect.isfunction):
         if hasattr(member, POLICY) and name in reserved:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")

@@ -2,8 +2,18 @@
 
 ::
 
-    replay ──▶ new steps ──▶ attempts ──▶ commit ──▶ outcomes ──▶ replay
-                 signals, timers, cancel ──┘
+    loading ──▶ resuming ──▶ running ──▶ resting ──▶ stopped
+       ▲           ▲          │  │          │           ▲
+       │           └──────────┼──┼─ woken ──┘           │
+       └─ a test's replays ───┘  └─▶ settling ──────────┘
+
+* loading: it carries out a pending repair, reads the journal, and replays it.
+* resuming: the code is in memory, but no attempt starts before a commit has said that the run has work to do.
+* running: it starts the steps that the code awaits, stores their outcomes, and hands them to the code.
+* resting: the record says that the run waits. A run with a long journal stays in memory for a while.
+* settling: the run is stuck, or its key is being deactivated. No code runs and no attempt starts, but the attempts that
+  are under way are stored or handed over. Every earlier state may lead here.
+* stopped: it writes nothing more. Every state may lead here, as when a commit fails or the run ends.
 
 Only the driver assigns positions to outcomes, and the code sees an outcome only after its commit. The outcome of a
 single step is a write of one entry. Anything else is a transaction in the key's turn, so it never overlaps a signal or
@@ -16,25 +26,26 @@ import asyncio
 import itertools
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, final
+from typing import Any, Final, Literal, TypeAlias, final
 
-import msgspec
-
-from quorate.app.model.component import Component
 from quorate.app.runtime.activation import Activation
-from quorate.app.runtime.invocation import InternalCall, Invocation, Refused
 from quorate.app.state.runs import RUNNING
-from quorate.app.state.view import StateView
-from quorate.app.workflows.attempts import Attempt, Site
+from quorate.app.workflows.attempts import Site
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import CHILD, INPUT, Error, JournalEntry
+from quorate.app.workflows.journal import INPUT, JournalEntry
+from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
 from quorate.app.workflows.program import Program
-from quorate.app.workflows.replay import Fault, Replay, Step
+from quorate.app.workflows.repair import apply_repair
+from quorate.app.workflows.replay import Fault, Replay
 from quorate.app.workflows.stored import TIMER, StoredRun
+from quorate.app.workflows.waits import Waits, entry_of
 from quorate.errors import Indeterminate, Moved, QuorateError
 
 __all__ = ["Driver"]
+
+State: TypeAlias = Literal["loading", "resuming", "running", "resting", "settling", "stopped"]
 
 TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a transaction, which may have to read a whole journal."""
@@ -43,152 +54,276 @@ PASS_OUTCOMES: Final = 200
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
+FINISH_SECONDS: Final = 2.0
+"""How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
 WAITS_SHOWN: Final = 5
-OTHER_ENTRIES: Final = 6
-"""The other rows that a commit may hold besides attempts: a wait, its signal, two reminders and two index rows."""
-_NONE: Final = msgspec.msgpack.encode(None)
+_IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
 
 _log = logging.getLogger("quorate.app")
-
-
-@final
-class _Hold(Invocation):
-    """Acts as an open stream: it keeps its key active, and is notified when the key is deactivated."""
-
-    def __init__(self, on_end: Callable[[], None]) -> None:
-        super().__init__("hook", "run", None)
-        self._on_end = on_end
-
-    def answer(self, result: Any, error: QuorateError | None) -> None:
-        self._on_end()
 
 
 @final
 class Driver:
     """One run while it is in memory. ``on_end`` is called when another driver may take its place."""
 
-    replay: Replay
     task: asyncio.Task[None]
+    replay: Replay
+    _waits: Waits
+    _steps: OpenSteps
+    """These three exist while ``is_loaded``, and the steps also afterwards."""
 
     def __init__(
-        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, on_end: Callable[[], None]
-    ) -> None:
+        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, on_end: Callable[[], None],
+        *, was_waiting: bool,
+    ) -> None:  # fmt: skip
+        self.state: State = "loading"
         self.is_loaded = False
-        self.children: Final[dict[str, JournalEntry]] = {}
-        """The outcomes that children have sent, by the step that asked for each."""
         self._engine = engine
         self._program = program
         self._activation = activation
         self._stored = stored
         self._on_end: Callable[[], None] | None = on_end
-        self._attempts: dict[str, Attempt] = {}
-        self._finished: list[Attempt] = []
-        self._paused: dict[str, JournalEntry] = {}
-        """The stored entries of open steps that have no attempt now."""
-        self._ready: list[str] = []
-        self._outcomes: list[tuple[str, JournalEntry]] = []
-        self._inherited: set[str] = set()
+        self._was_waiting = was_waiting
+        """Whether the run has rested since its last attempt began, so that none can have killed a worker."""
         self._position = self._loaded_at = 0
-        self._restarted: JournalEntry | None = None
         self._wakeup: asyncio.Future[None] | None = None
-        self._queued: InternalCall | None = None
         self._failure: BaseException | None = None
-        self._is_active = False
-        """Whether the store says that the run has work to do. No attempt may begin otherwise."""
-        self._is_poked = self._has_timer_fired = self._is_closing = self._is_stopped = self._is_at_rest = False
+        self._steps = self._create_steps()
 
     # For the component
 
     def start(self, input: JournalEntry | None = None) -> None:
         """Drive the run in the background, from ``input`` if the run is new, and otherwise from its journal."""
         self._engine.busy[self] = None
-        self._hold = _Hold(self._close)
-        self._activation._streams[self._hold] = None
-        self._is_closing = self._activation.ending is not None
+        self._hold = self._activation.hold(self)
         self.task = self._engine.environment.tasks.start(self._drive(input))
 
-    def poke(self, *, has_timer_fired: bool = False) -> None:
-        """Check for signals, outcomes of children, a cancellation and timers once the running call has committed."""
-        self._is_poked, self._is_at_rest = True, False
-        self._has_timer_fired |= has_timer_fired
+    def poke(self) -> None:
+        """Look for signals, outcomes of children, a cancel and due timers, once the running call has committed."""
+        if self.state == "resting":
+            self.state = "resuming"
+        elif self.state == "settling" and self._stored.record.status == "running":  # the next driver collects them
+            self._steps.stop(lambda attempt: attempt.entry.runner is not None)
         self._wake()
+
+    def add_child(self, step: str, outcome: JournalEntry) -> None:
+        """Note the stored outcome of a child. ``step`` is the one that has asked for it."""
+        if self.is_loaded:
+            self._waits.add_child(step, outcome)
+
+    def end(self) -> None:
+        """Stop, because the running transaction ends the run."""
+        self._steps.forget_remote()
+        self.stop()
+        self._detach()
 
     def stop(self) -> None:
         """Interrupt all attempts, and write nothing more."""
-        self._is_stopped = True
-        for attempt in self._attempts.values():
-            attempt.stop()
-        self._wake()
-
-    async def interrupt(self, seconds: float) -> None:
-        """Interrupt the attempts of a key that is being deactivated, and wait for them to remove their marks."""
-        for attempt in self._attempts.values():
-            attempt.stop()
-        await asyncio.wait([self.task], timeout=seconds)
-        self.stop()
-
-    def _close(self) -> None:
-        """Handle the key's deactivation. Running attempts may finish, unless their outcomes could not be stored."""
-        self._is_closing = True
-        if self._queued is not None:  # the queued transaction will never run
-            self._queued.fail(Moved("the key is being deactivated"))
-        if self._stored.state.refusal is not None:
-            self.stop()
+        self.state = "stopped"
+        self._steps.stop()
         self._wake()
 
     def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
         """Yield the attempts and the waits that are under way."""
-        for key, attempt in self._attempts.items():
-            yield key, attempt.entry
-        for key, step in self.replay.waits.items() if self.is_loaded else ():
-            yield key, _entry_of(step)
+        yield from ((key, attempt.entry) for key, attempt in self._steps.running.items())
+        if self.is_loaded:
+            yield from ((key, entry_of(step)) for key, step in self.replay.waits.items())
 
     @property
     def steps(self) -> int:
         """The number of outcomes so far."""
         return self.replay.position if self.is_loaded else self._stored.record.steps
 
+    @property
+    def has_attempts(self) -> bool:
+        """Whether the code of a step is running, here or elsewhere, or its outcome has not been stored yet."""
+        return bool(self._steps.finished) or any(attempt.is_executing for attempt in self._steps.running.values())
+
+    # For the activation
+
+    def close(self) -> None:
+        """Begin to settle, because the key is being deactivated."""
+        if self._stored.state.refusal is not None:  # no outcome could be stored
+            self.stop()
+            return
+        self._enter("settling")
+        hands_over = self._may_hand_over()
+        self._steps.stop(lambda attempt: not attempt.can_outlast_move and (hands_over or attempt.entry.kind == "step"))
+        self._wake()
+
+    async def finish(self, deadline: float) -> None:
+        """Give the attempts that stay a moment to finish. Then interrupt them, and let them remove their marks."""
+        if self.state != "stopped":
+            await asyncio.wait([self.task], timeout=min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0)))
+            self._steps.stop()
+            await asyncio.wait([self.task], timeout=0.25)
+            self.stop()
+
+    def _may_hand_over(self) -> bool:
+        return self._activation.owned.is_moving and self._engine.can_hand_over
+
+    # The machine
+
+    def _enter(self, state: State) -> None:
+        """Change the state. It may have become "settling" or "stopped" during any await, and there is no way back."""
+        if self.state not in ("settling", "stopped"):
+            self.state = state
+
+    async def _drive(self, input: JournalEntry | None) -> None:
+        self._program.extensions.resume(self._stored.record.headers)
+        try:
+            if input is not None:
+                await self._stored.state.wait_until_durable()
+                self._begin(input)
+            while self.state != "stopped":
+                try:
+                    await _ACTIONS[self.state](self)
+                except Moved:  # noqa: PERF203
+                    if self.state != "settling" or self._stored.state.refusal is not None:
+                        raise  # otherwise a transaction has lost its turn to the deactivation, and changed nothing
+        except BaseException as error:
+            self._failure = error
+            if not isinstance(error, QuorateError):
+                raise
+        finally:
+            self._leave()
+
+    async def _load(self) -> None:
+        if self._stored.record.is_repairing:
+            await self._repair()
+        else:
+            await self._in_turn(self.load)
+
+    async def _run(self) -> None:
+        replay, steps, waits, now = self.replay, self._steps, self._waits, self._engine.clock.now()
+        if self._engine.replays_always and self._may_reload():
+            self.state = "loading"
+            return
+        must_commit = replay.fault or replay.ending or replay.has_new_patches or self._is_cancel_due()
+        if not must_commit:
+            steps.launch(replay, now)
+        finished = steps.finished
+        if must_commit or waits.has_event(now) or not steps.has_work:
+            await self._commit()
+        elif len(finished) == 1 and finished[0].entry.ended is not None:
+            self._deliver([await self._store_one()])
+        elif finished:
+            await self._commit()
+        else:
+            await self._sleep(min(waits.next_time, steps.next_time) - now)
+
+    async def _rest(self) -> None:
+        if self._position >= LINGER_STEPS and not self._engine.replays_always:
+            del self._engine.busy[self]
+            await self._sleep(LINGER_SECONDS)
+        if self.state != "resting":
+            return
+        if (fault := self.unload()) is None:
+            self.state = "stopped"
+            self._detach()
+        else:
+            await self._in_turn(lambda: self._become_stuck(fault))
+
+    async def _settle(self) -> None:
+        steps = self._steps
+        if steps.finished:
+            await self._store_one()
+        elif self._activation.ending is not None and self._may_hand_over() and (tokens := steps.detach()):
+            await self._hand_over(tokens)
+        elif steps.running:
+            await self._sleep(math.inf)
+        else:
+            self.state = "stopped"
+
+    def _leave(self) -> None:
+        """End the driver. A run that has work left is found again by its reminders."""
+        engine, activation, record = self._engine, self._activation, self._stored.record
+        self.stop()
+        self._detach()
+        self.unload()
+        activation.release_hold(self._hold)
+        engine.busy.pop(self, None)
+        del self._hold, self._steps.site  # leaves no cycle
+        is_at_rest = record.is_waiting or record.status != "running"
+        if activation.owned.closing or (is_at_rest and self._failure is None and self._stored.state.refusal is None):
+            return
+        for name in (RUNNING, TIMER):
+            item = engine.dispatcher.scheduler.find(activation.owned, activation.key, "reminder", name)
+            if self._failure is None or isinstance(self._failure, (Indeterminate, Moved)):
+                engine.dispatcher.take(item)
+            else:
+                engine.dispatcher.scheduler.schedule(item, engine.retry_time())
+
+    def _detach(self) -> None:
+        if self._on_end is not None:
+            self._on_end()
+            self._on_end = None
+
     def _wake(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():
             self._engine.busy[self] = None
             self._wakeup.set_result(None)
 
+    async def _sleep(self, seconds: float) -> None:
+        self._wakeup = self._engine.environment.tasks.loop.create_future()
+        alarm = None if seconds == math.inf else self._engine.clock.call_later(min(seconds, 86_400.0), self._wake)
+        await self._wakeup
+        if alarm is not None:
+            alarm.cancel()
+
     # Loading
 
-    def _create_replay(self) -> None:
-        engine, stored, activation = self._engine, self._stored, self._activation
+    def _create_steps(self) -> OpenSteps:
+        site = Site(self._engine, self._program, self._activation, self._stored, self._on_attempt_end)
+        return OpenSteps(site)
+
+    def _on_attempt_end(self, fault: Fault | None, error: QuorateError | None) -> None:
+        if error is not None:
+            self._failure = error
+            self.stop()
+        elif fault is not None and self.is_loaded:
+            self.replay.refuse(fault.reason, fault.line)
+        self._wake()
+
+    def _create_replay(self) -> Replay:
+        engine, program = self._engine, self._program
+        id = self._activation.component.key
+        return Replay(program, id, self._stored.record, engine.runtime, engine.resources[program])
+
+    def _reset(self) -> None:
         self.unload()
-        self.replay = Replay(
-            self._program, activation.component.key, stored.record, engine.runtime, engine.resources[self._program]
-        )
-        self.is_loaded = True
-        self._site = Site(
-            engine, self.replay, stored.state.key.address, stored.record.incarnation, activation.owned.epoch,
-            stored.value_max, stored.journal.put,
-        )  # fmt: skip
+        self.replay, self.is_loaded = self._create_replay(), True
+        self._waits = Waits(self.replay, self._stored)
+        self._steps.clear()
 
     def _begin(self, input: JournalEntry) -> None:
+        self._reset()
         self._position = self._loaded_at = 0
-        self._is_active = True
-        self.children.clear()
-        self._create_replay()
+        self._enter("running")
         self.replay.begin(input)
+
+    async def _read(self) -> dict[str, JournalEntry]:
+        entries = {key: entry async for key, entry in self._stored.journal.items()}
+        self._position = self._loaded_at = max(entry.position for entry in entries.values())
+        return entries
 
     async def load(self) -> None:
         """Replay the journal. Must run in a turn of the key."""
         record = self._stored.record
         async with self._engine.loading:
-            entries = {key: entry async for key, entry in self._stored.journal.items()}
-            self._create_replay()
+            entries = await self._read()
+            self._reset()
             for number, _ in enumerate(self.replay.replay(entries[INPUT], entries), 1):
                 if number % PASS_OUTCOMES == 0:
                     await asyncio.sleep(0)
-        self._position = self._loaded_at = max(entry.position for entry in entries.values())
-        self._paused = {key: entries[key] for key in self.replay.steps if key in entries}
-        self.children.update((key[len(CHILD) :], entry) for key, entry in entries.items() if key.startswith(CHILD))
-        if record.epoch != self._site.epoch and not record.is_waiting and not self._is_poked:
-            self._inherited = set(self.replay.steps)
-        self._is_active = False  # forces a write first, so steps are not repeated while the store refuses writes
+        self._waits.restore(entries)
+        is_inherited = record.epoch != self._activation.owned.epoch and not self._was_waiting
+        self._steps.restore(entries, self.replay, is_inherited=is_inherited)
+        self._enter("resuming")  # so that no step is repeated while the store refuses writes
+
+    def _may_reload(self) -> bool:
+        is_busy = self._steps.running or self._steps.finished or self.replay.has_new_patches or self.replay.fault
+        return self._position > self._loaded_at and not is_busy
 
     def unload(self) -> Fault | None:
         """Unload the run's tasks, and return the fault if that is impossible."""
@@ -201,340 +336,161 @@ class Driver:
 
     def _warn(self, mistake: Fault | None) -> None:
         if mistake is not None:
-            self._stored.state.definition.warn_once(f"{mistake.line}: {mistake.reason}")
+            where = mistake.line or self._stored.state.key.shown
+            self._stored.state.definition.warn_once(f"{where}: {mistake.reason}")
 
-    # The loop
-
-    async def _drive(self, input: JournalEntry | None) -> None:
-        self._program.extensions.resume(self._stored.record.headers)
-        try:
-            if input is not None:
-                await self._stored.state.wait_until_durable()
-                self._begin(input)
-            elif not (self.is_loaded or self._is_closing):
-                await self._in_turn(self.load)
-            while not (self._is_stopped or self._is_closing):
-                await self._advance()
-        except QuorateError as error:
-            self._failure, self._is_at_rest = error, False
-        except BaseException as error:
-            self._failure = error
-            self._leave()
-            raise
-        try:
-            while self._is_closing and not self._is_stopped and (self._attempts or self._finished):
-                await (self._store_one() if self._finished else self._sleep())
-        except QuorateError:
-            pass  # the next owner repeats the step
-        finally:
-            self._leave()
-
-    async def _advance(self) -> None:
-        replay, record = self.replay, self._stored.record
-        has_verdict = replay.fault is not None or replay.ending is not None
-        must_store = not self._is_active or replay.has_new_patches
-        if self._engine.replays_always and self._may_reload():
-            await self._in_turn(self.load)
-            return
-        is_held = has_verdict or must_store or (record.cancel == "requested" and not replay.is_ending)
-        if (replay.changed or self._ready) and not is_held:
-            self._launch()
-        if self._is_at_rest:
-            await self._rest()
-        elif (
-            has_verdict or must_store or self._is_poked or replay.has_new_waits
-            or not (self._attempts or self._finished) or len(self._finished) > 1
-            or (self._finished and self._finished[0].entry.ended is None)
-        ):  # fmt: skip
-            await self._in_turn(self._transact)
-            self._engine.failing_since = None
-            if self._restarted is not None:
-                input, self._restarted = self._restarted, None
-                self._begin(input)
-                self._is_poked = self._stored.record.cancel == "requested"
-            outcomes, self._outcomes = self._outcomes, []
-            for key, entry in outcomes if not self._is_stopped else ():
-                self._deliver(key, entry)
-        elif self._finished:
-            key, entry = await self._store_one()
-            if not self._is_stopped:
-                self._deliver(key, entry)
+    async def _repair(self) -> None:
+        """End the attempts that go on elsewhere. When none is left, change the journal as the last repair says."""
+        steps = self._steps
+        if steps.finished:
+            await self._store_one()
+        elif steps.running:
+            await self._sleep(math.inf)
         else:
-            await self._sleep()
+            async with self._engine.loading:
+                entries = await self._read()
+                if self.state == "loading" and not steps.collect(entries, cancel=True):
+                    await apply_repair(self._stored, entries, self._create_replay, self._in_turn)
 
-    def _may_reload(self) -> bool:
-        replay = self.replay
-        is_busy = self._attempts or self._finished or replay.has_new_patches or replay.fault
-        return self._position > self._loaded_at and not is_busy
+    # Commits
 
-    def _deliver(self, key: str, entry: JournalEntry) -> None:
-        if self.replay.fault is None:
-            self.replay.deliver(key, entry)
-
-    async def _sleep(self) -> None:
-        self._wakeup = self._engine.environment.tasks.loop.create_future()
-        await self._wakeup
-
-    async def _rest(self) -> None:
-        """Unload a run whose record says that it waits."""
-        if self._position >= LINGER_STEPS and not self._engine.replays_always:
-            alarm = self._engine.clock.call_later(LINGER_SECONDS, self._wake)
-            del self._engine.busy[self]
-            await self._sleep()
-            alarm.cancel()
-        if self._is_at_rest:
-            if (fault := self.unload()) is None:
-                self._is_stopped = True
-                self._detach()
-            else:
-                self.replay.fault = fault
-                await self._in_turn(self._transact)
-
-    def _detach(self) -> None:
-        if self._on_end is not None:
-            self._on_end()
-            self._on_end = None
-
-    def _leave(self) -> None:
-        """End the driver. A run that has work left is found again by its reminders."""
-        engine, activation = self._engine, self._activation
-        self.stop()
-        self._detach()
-        self.unload()
-        activation._streams.pop(self._hold, None)
-        engine.busy.pop(self, None)
-        del self._hold
-        if activation.owned.closing or (self._is_at_rest and self._stored.state.refusal is None):
-            return
-        for name in (RUNNING, TIMER):
-            item = engine.dispatcher.scheduler.find(activation.owned, activation.key, "reminder", name)
-            if self._failure is None or isinstance(self._failure, (Indeterminate, Moved)):
-                engine.dispatcher.take(item)
-            else:
-                engine.dispatcher.scheduler.schedule(item, engine.retry_time())
-
-    # Attempts
-
-    def _launch(self) -> None:
-        replay = self.replay
-        ready, self._ready, replay.changed = self._ready + replay.changed, [], []
-        for key in ready:
-            step, paused = replay.steps.get(key), self._paused.get(key)
-            if step is None:
-                continue
-            if key in self._attempts:
-                if step.is_abandoned:
-                    self._attempts[key].interrupt()
-            elif paused is not None and self._must_wait(step, paused):
-                pass
-            elif not (step.is_abandoned and any(attempt.step is step for attempt in self._finished)):
-                attempt = Attempt(self._site, step, self._paused.pop(key, None), key in self._inherited)
-                self._inherited.discard(key)
-                self._attempts[key] = attempt
-                self._engine.environment.tasks.start(self._attempt(attempt))
-
-    def _must_wait(self, step: Step, entry: JournalEntry) -> bool:
-        """Return whether a step must back off. A cancellation ends the pause before a retry, but not before a skip."""
-        is_due = entry.until is None or entry.until <= self._engine.clock.now()
-        return not is_due and (not step.is_abandoned or entry.error is not None)
-
-    async def _attempt(self, attempt: Attempt) -> None:
-        key, entry = attempt.step.key, attempt.entry
-        self._program.extensions.resume(attempt.step.headers)
-        try:
-            if await attempt.run():
-                self._finished.append(attempt)
-                if entry.failures:
-                    self._report(entry)
-            elif entry.epoch and not self._is_at_rest:  # the worker has survived the trial
-                await self._stored.journal.put(key, msgspec.structs.replace(entry, epoch=0, is_alone=False))
-        except QuorateError as error:
-            self._failure = error
-            self.stop()
-        finally:
-            del self._attempts[key]
-            self._wake()
-
-    def _report(self, entry: JournalEntry) -> None:
-        """List a failing step among the worker's problems until it has an outcome."""
-        problems, subject = (
-            self._engine.environment.problems,
-            (self._activation.owned, self._activation.key, entry.name),
-        )
-        if entry.ended is None:
-            problems.add(
-                *subject, entry.failures[-1].text, failures=entry.attempts + entry.prevented, retry_at=entry.until
-            )
-        else:
-            problems.remove(*subject)
-
-    def _number(self, key: str, entry: JournalEntry) -> tuple[str, JournalEntry]:
+    def _number(self, entry: JournalEntry) -> JournalEntry:
         if entry.ended is not None:
-            entry.position = self._position = self._position + 1
-        return key, entry
+            self._position += 1
+            entry.set_position(self._position)
+        return entry
 
     async def _store_one(self) -> tuple[str, JournalEntry]:
-        attempt = self._finished.pop(0)
-        key, entry = self._number(attempt.step.key, attempt.entry)
-        await self._stored.write(key, entry)
-        return key, entry
+        attempt = self._steps.finished.pop(0)
+        await self._stored.write(attempt.key, self._number(attempt.entry))
+        attempt.confirm()
+        return attempt.key, attempt.entry
 
-    # Transactions
+    async def _hand_over(self, tokens: dict[str, JournalEntry]) -> None:
+        try:
+            await self._stored.write_all(tokens)
+        except BaseException:  # the next owner repeats these steps, unless it finds a token, which then leads nowhere
+            for entry in tokens.values():
+                self._engine.detached.forget(entry.runner.token if entry.runner else "")
+            raise
 
-    async def _in_turn(self, function: Callable[[], Awaitable[None]]) -> None:
+    def _deliver(self, outcomes: list[tuple[str, JournalEntry]]) -> None:
+        for key, entry in outcomes:
+            if self.state == "running" and (self.replay.fault is None or entry.kind == "cancel"):
+                self.replay.deliver(key, entry)
+
+    def _in_turn(self, function: Callable[[], Awaitable[None]]) -> Awaitable[None]:
         """Run a function as a transaction of the key, and wait for its commit."""
 
-        async def run(work: InternalCall, component: Component[Any], state: StateView) -> None:
-            self._queued = None
-            if self._is_stopped:
-                return
-            self._program.extensions.resume(self._stored.record.headers)
-            state.begin(work)
-            try:
+        async def run() -> None:
+            if self.state not in ("settling", "stopped"):
+                self._program.extensions.resume(self._stored.record.headers)
                 await function()
-                state.commit()
-            except BaseException as error:
-                state.abort()
-                if isinstance(error, QuorateError):
-                    raise Refused(error) from None
-                raise
 
-        if self._activation.ending is not None:
-            raise Moved("the key is being deactivated")
-        work = self._queued = InternalCall("hook", "run", TRANSACTION_SECONDS, run)
-        work.is_transaction = True
-        self._activation.receive_own(work)
-        if (error := await work.outcome) is not None:
-            raise error
+        return self._activation.transact("run", TRANSACTION_SECONDS, run)
 
-    async def _transact(self) -> None:
-        replay, stored = self.replay, self._stored
-        self._is_poked = replay.has_new_waits = False
-        ending = replay.ending
-        if (
-            ending is not None
-            and max(len(ending.value), len(ending.error.declared if ending.error else b"")) > stored.value_max
-        ):
+    async def _commit(self) -> None:
+        outcomes: list[tuple[str, JournalEntry]] = []
+        attempts: list[AnyAttempt] = []
+        await self._in_turn(lambda: self._transact(outcomes, attempts))
+        self._engine.failing_since = None
+        for attempt in attempts:
+            attempt.confirm()
+        if outcomes and outcomes[0][0] == INPUT:  # the run has restarted
+            self._begin(outcomes[0][1])
+        else:
+            self._deliver(outcomes)
+
+    def _is_cancel_due(self) -> bool:
+        return self._stored.record.cancel == "requested" and not self.replay.is_ending
+
+    async def _transact(self, outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]) -> None:
+        """Store what the code has come to. The ``outcomes`` and ``attempts`` that this adds are in the commit."""
+        replay, stored, ending = self.replay, self._stored, self.replay.ending
+        if ending and max(len(ending.value), len(ending.error.declared if ending.error else b"")) > stored.value_max:
             reason = f"the result, error or new input has over {stored.value_max:,} bytes: store the data elsewhere"
             replay.refuse(reason, self._program.first_line)
-        if replay.fault is not None:
+        if replay.fault and not (self._is_cancel_due() and stored.is_finalized and replay.can_cancel_bug):
             await self._become_stuck(replay.fault)
             return
-        fields: dict[str, Any] = {"steps": self._position, "epoch": self._site.epoch}
-        if replay.has_new_patches:
-            fields["patches"] = tuple(name for name, is_new in replay.patches.items() if is_new)
-            replay.has_new_patches = False
+        fields = replay.take_patches() if replay.has_new_patches else {}
+        note = replay.warning or (_IGNORED_CANCEL if stored.record.has_ignored_cancel else Fault("", ""))
         if ending is None:
-            await self._make_progress(fields)
+            self._warn(note if note.reason else None)
+            await self._store_outcomes(fields, outcomes, attempts)
+            await self._store_progress(fields | {"reason": note.reason, "line": note.line}, bool(outcomes))
         elif ending.is_restart:
-            self._restarted = await stored.restart(ending.value)
+            outcomes.append((INPUT, await stored.restart(ending.value)))
+            self._warn(_IGNORED_CANCEL if stored.record.has_ignored_cancel else None)
         else:
-            await stored.end(ending.value, ending.error, **fields)
-            self.conclude()
-
-    def conclude(self) -> None:
-        """Stop, because the running transaction leaves the run nothing to do."""
-        self.stop()
-        self._is_at_rest = True
-        self._detach()
+            if ending.error is None and (stored.record.cancel == "raised" or stored.record.has_ignored_cancel):
+                fields.update(reason=note.reason, line=note.line)
+            await stored.end(ending.value, ending.error, steps=self._position, **fields)
+            self.end()
 
     async def _become_stuck(self, fault: Fault) -> None:
         stored = self._stored
         _log.warning("%s is stuck at %s: %s", stored.state.key.shown, fault.line, fault.reason, exc_info=fault.error)
         await stored.save(
             status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=self._position,
-            epoch=self._site.epoch, timer=None, waits=(),
+            epoch=self._activation.owned.epoch, timer=None, waits=(),
             stuck_at=stored.record.stuck_at if stored.record.status == "stuck" else self._engine.clock.now(),
         )  # fmt: skip
-        self.conclude()
+        self._enter("settling")
+        # A call goes on in its receiver anyway, and so does an attempt in another worker.
+        self._steps.stop(lambda attempt: attempt.entry.kind != "call" and attempt.entry.runner is None)
+        self.unload()
 
-    async def _make_progress(self, fields: dict[str, Any]) -> None:
-        """Store the outcomes that are ready, or record that the run is waiting."""
-        replay, stored, record = self.replay, self._stored, self._stored.record
-        outcomes, size, entries_max = [], 0, stored.state.key.slot.storage.store.entries_max
-        if (event := await self._next_event(fields)) is not None:  # first, because another outcome may end its wait
-            outcomes.append(self._number(*event))
-            await stored.write(*event)
-            size, self._is_poked = len(event[1].value), True  # there may be another one
-        for _ in range(min(len(self._finished), max(entries_max - OTHER_ENTRIES, 1))):
-            entry = self._finished[0].entry
-            if size and size + _size_of(entry) > stored.value_max:
-                break
-            step, size = self._finished.pop(0).step, size + _size_of(entry)
-            entry.shares_commit = bool(outcomes) and entry.ended is not None
-            await stored.write(*self._number(step.key, entry))
-            if entry.ended is None:
-                self._paused[step.key] = entry
-            else:
-                outcomes.append((step.key, entry))
-        self._ready += [key for key, entry in self._paused.items() if not self._must_wait(replay.steps[key], entry)]
-        has_work = outcomes or self._attempts or self._finished or self._ready
-        is_waiting = not (has_work or any(key in replay.steps and key not in self._paused for key in replay.changed))
-        waits = [step for step in replay.waits.values() if event is None or step.key != event[0]]
-        ends = [*(step.until for step in waits), *(entry.until for entry in self._paused.values())]
-        times = [time for time in ends if time is not None]
-        now, timer = self._engine.clock.now(), min(times, default=None)
-        if is_waiting:
-            shown = itertools.chain(self._paused.values(), map(_entry_of, waits))
-            fields["waits"] = tuple(map(_summary_of, itertools.islice(shown, WAITS_SHOWN)))
-            fields["passed"] = self._position
-            fields["has_paused_call"] = any(entry.kind == "call" for entry in self._paused.values())
-        if timer is not None and timer <= now and not is_waiting:
-            timer, self._is_poked = min((time for time in times if time > now), default=None), True
-        is_earlier = (timer or math.inf) < (record.timer or math.inf)
-        if self._has_timer_fired or is_earlier or (is_waiting and timer != record.timer):
-            fields["timer"], self._has_timer_fired = timer, False
-        note = replay.warning or Fault("", "")
-        self._warn(replay.warning)
-        if len(fields) > 2 or not self._is_active or note.reason != record.reason:
-            fields = {"waits": (), "reason": note.reason, "line": note.line, **fields, "steps": self._position}
-            await stored.save(status="running", is_waiting=is_waiting, **fields)
-        self._outcomes, self._is_active, self._is_at_rest = outcomes, not is_waiting, is_waiting
-
-    async def _next_event(self, fields: dict[str, Any]) -> tuple[str, JournalEntry] | None:
-        """Return the pending cancellation, or the outcome of the wait that ended first."""
-        replay, stored, now = self.replay, self._stored, self._engine.clock.now()
-        if stored.record.cancel == "requested" and not replay.is_ending:
+    async def _store_outcomes(
+        self, fields: dict[str, Any], outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]
+    ) -> None:
+        """Write the next event, and as many finished attempts as fit."""
+        stored, steps, now, size = self._stored, self._steps, self._engine.clock.now(), 0
+        if self._is_cancel_due():  # an event comes first, because another outcome may end its wait
             fields["cancel"] = "raised"
-            return "cancel", JournalEntry("cancel", "cancel", now, ended=now)
-        first: tuple[float, Step, JournalEntry | None] | None = None
-        names = set()
-        for step in list(replay.waits.values()):
-            arrival = self.children.get(step.source) if step.kind == "child" else None
-            if step.kind == "signal" and step.source not in names:
-                names.add(step.source)
-                arrival = await stored.next_signal(step.source)
-            until = math.inf if step.until is None else step.until
-            if arrival is not None and arrival.started > until:  # it came too late, and stays for another wait
-                arrival = None
-            time = until if arrival is None else arrival.started
-            if (arrival is not None or until <= now) and (first is None or time < first[0]):
-                first = time, step, arrival
-        if first is None:
-            return None
-        _, step, arrival = first
-        entry = _entry_of(step)
-        entry.ended = now
-        if arrival is not None:
-            entry.value, entry.error, entry.until = arrival.value, arrival.error, None
-            if step.kind == "signal":
-                fields["signals"] = await stored.remove_signal(step.source)
-        elif step.kind == "sleep":
-            entry.value = _NONE
+            event = "cancel", JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=stored.is_finalized)
+            outcomes.append(event)
         else:
-            entry.error = Error("WaitTimeout", f"{stored.state.key.shown} timed out waiting for {step.name}")
-        return step.key, entry
+            outcomes += await self._waits.take_event(now, fields)
+        for key, entry in outcomes:
+            await stored.write(key, self._number(entry))
+            size = entry.size
+        while steps.finished and len(attempts) < stored.entries_max:
+            attempt = steps.finished[0]
+            if size and size + attempt.entry.size > stored.value_max:
+                break
+            attempts.append(steps.finished.pop(0))
+            key, entry, size = attempt.key, attempt.entry, size + attempt.entry.size
+            entry.shares_commit = bool(outcomes) and entry.ended is not None
+            await stored.write(key, self._number(entry))
+            if entry.ended is None:
+                steps.pause(key, entry)
+            else:
+                outcomes.append((key, entry))
+
+    async def _store_progress(self, fields: dict[str, Any], has_outcomes: bool) -> None:
+        """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
+        stored, steps, replay = self._stored, self._steps, self.replay
+        is_waiting = not (has_outcomes or steps.is_due(replay, self._engine.clock.now()))
+        fields.update(status="running", is_waiting=is_waiting, waits=(), timer=None)
+        if is_waiting:
+            shown = itertools.chain(steps.paused.values(), map(entry_of, replay.waits.values()))
+            timer = min(self._waits.next_time, steps.next_time)
+            fields.update(
+                waits=tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),
+                timer=None if timer == math.inf else timer, passed=self._position,
+                has_paused_call=any(entry.kind == "call" for entry in steps.paused.values()),
+                app_version=self._engine.app_version,
+            )  # fmt: skip
+        if self.state == "resuming" or any(getattr(stored.record, name) != value for name, value in fields.items()):
+            await stored.save(steps=self._position, epoch=self._activation.owned.epoch, **fields)
+        self._enter("resting" if is_waiting else "running")
 
 
-def _entry_of(step: Step) -> JournalEntry:
-    return JournalEntry(step.kind, step.name, step.since, step.line, until=step.until)
-
-
-def _summary_of(entry: JournalEntry) -> JournalEntry:
-    return JournalEntry(entry.kind, entry.name, entry.started, entry.line, until=entry.until)
-
-
-def _size_of(entry: JournalEntry) -> int:
-    failures = sum(len(failure.text) for failure in entry.failures)
-    error = 0 if entry.error is None else len(entry.error.declared) + 2 * len(entry.error.message)
-    return len(entry.value) + len(entry.arguments) + failures + error + 500
+_ACTIONS: Final[dict[State, Callable[[Driver], Awaitable[None]]]] = {
+    "loading": Driver._load,
+    "resuming": Driver._commit,
+    "running": Driver._run,
+    "resting": Driver._rest,
+    "settling": Driver._settle,
+}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, final
+from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
@@ -13,8 +14,11 @@ from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import RUNS_FORMAT
+from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
+from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
+from quorate.app.workflows.journal import Runner
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.replay import Step, runtime_for_runs
 
@@ -22,6 +26,14 @@ __all__ = ["Engine", "programs_of"]
 
 LOADING_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
+FINISH_POLL_SECONDS: Final = 0.02
+
+
+class BusyRun(Protocol):
+    """The part of :class:`Driver` that a stopping worker asks."""
+
+    @property
+    def has_attempts(self) -> bool: ...
 
 
 def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
@@ -35,32 +47,61 @@ class Engine:
     """The parts of a worker that runs need. Raises ConfigError if a resource is missing."""
 
     def __init__(
-        self,
-        host: Host,
-        dispatcher: Dispatcher,
-        caller: Caller,
-        table: Table,
-        programs: Sequence[Program],
-        resources: Resources,
-    ) -> None:
+        self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
+        resources: Resources, worker_name: Callable[[], str],
+    ) -> None:  # fmt: skip
         self.dispatcher: Final = dispatcher
         self.poison: Final[PoisonDetector] = host.poison
         self.caller: Final = caller
-        self.table: Final = table
+        self.watcher: Final = watcher
+        self.table: Final = watcher.table
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
         self.runtime: Final = runtime_for_runs(host.environment.runtime)
         self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
-        self.busy: Final[dict[object, None]] = {}
+        self.busy: Final[dict[BusyRun, None]] = {}
         """The runs that have work to do now. A test waits for them."""
         self.replays_always = False
         """Whether each run is unloaded after each outcome. A test may set it."""
         self.failing_since: float | None = None
         """Since when the store has refused the commits of runs."""
+        self.app_version = ""
+        self.detached: Final = DetachedAttempts(host.environment.deadlines)
+        self.confirmations: Final[set[asyncio.Task[None]]] = set()
+        """The messages that tell other workers that the results of their attempts are stored."""
+        self.is_stopping = False
+        self.waits_for_attempts = True
+        """Whether a stopping worker waits for its attempts. A test may clear it."""
+        self._is_alive = host.is_alive
+        self._worker_name = worker_name
         self._limits: dict[Program | Callable[..., Any], asyncio.Semaphore] = {}
         for program in programs:
             program.check_types()
+
+    @property
+    def can_hand_over(self) -> bool:
+        """Whether an attempt may go on here when its run moves, because every worker would wait for it."""
+        workers = self.table.workers
+        return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
+
+    def detach(self, attempt: LocalAttempt) -> Runner:
+        """Keep an attempt whose run moves, and return what its next owner needs to find it."""
+        worker = self.table.workers[self._worker_name()]
+        return Runner(worker.name, worker.session, self.detached.add(attempt))
+
+    def stop(self) -> None:
+        """Start no more attempts, because the worker is stopping."""
+        self.is_stopping = True
+
+    async def finish(self, deadline: float) -> None:
+        """Wait until the running steps have ended and their results are stored, or until the deadline."""
+        while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
+            has_collectors = len(self.table.workers) > 1
+            is_awaited = self.detached.attempts and has_collectors
+            if not (is_awaited or self.confirmations or any(run.has_attempts for run in self.busy)):
+                return
+            await asyncio.sleep(FINISH_POLL_SECONDS)
 
     def retry_time(self) -> float:
         """Return when a run whose commit was refused is loaded again. The pauses double while no commit succeeds."""

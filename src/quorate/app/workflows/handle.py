@@ -125,6 +125,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         reference = self if idempotency_key is None else self._with(self.timeout, idempotency_key)
         return self.caller.call(reference, self.definition.methods[name], arguments, {})
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"the run {self!r} has no method {name!r}: use start, signal, cancel, resume, status or result"
+            )
+
     def _with(self, timeout: float, idempotency_key: str | None) -> object:
         return WorkflowHandle(self.definition, self.caller, self.key, self.slot, timeout, idempotency_key)
 
@@ -138,7 +145,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
         """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends nothing.
 
-        Raises InvalidArgument if the run does not exist or has ended, and Overloaded if 1,000 of these are unread.
+        Raises NoSuchRun, RunEnded, and Overloaded if 1,000 of these are unread.
         """
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:
@@ -152,17 +159,30 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._call("signal", signal, value, idempotency_key=idempotency_key)  # type: ignore[no-any-return]
 
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Raise Canceled inside the run, once. Does nothing if it has ended, and raises if it does not exist."""
+        """Raise Canceled inside the run, once. Does nothing if it has ended, and raises NoSuchRun."""
         return self._call("cancel")  # type: ignore[no-any-return]
 
+    def resume(self, *, from_step: int | None = None) -> Coroutine[Any, Any, None]:
+        """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
+
+        With ``from_step``, the run forgets its outcomes from that position of ``quorate app runs show`` on. Those steps
+        and calls **take effect again**, under new ids. After a compensation has run, only 1 is allowed.
+
+        Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
+        this way, and Unsupported if that needs ``quorate app finalize``.
+        """
+        if from_step is not None and (type(from_step) is not int or from_step < 1):
+            raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
+        return self._call("resume") if from_step is None else self._call("repair", from_step)  # type: ignore[no-any-return]
+
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the state of the run. Raises InvalidArgument if it does not exist."""
+        """Return the state of the run. Raises NoSuchRun."""
         return self._call("status")  # type: ignore[no-any-return]
 
     def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.
 
-        Raises RequestTimeout if the run has not ended after ``timeout``, and InvalidArgument if it does not exist.
+        Raises RequestTimeout if the run has not ended after ``timeout``, and NoSuchRun.
         """
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()

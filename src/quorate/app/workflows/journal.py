@@ -18,6 +18,7 @@ __all__ = [
     "CHILD",
     "END",
     "INPUT",
+    "KEPT",
     "STEPS_MAX",
     "VERSION",
     "AttemptFailure",
@@ -43,7 +44,9 @@ TEXT_MAX: Final = 2000
 INPUT: Final = "input"
 END: Final = "end"
 CHILD: Final = "child/"
-"""Names in the journal besides those of steps. The last one is the prefix for outcomes that children have sent."""
+KEPT: Final = "kept/"
+"""Names in the journal besides those of steps. The last two are prefixes: for the outcomes that children have sent, and
+for the starts of children that a repair has forgotten."""
 
 Status: TypeAlias = Literal["running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
@@ -68,6 +71,8 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
     type: str = ""
     text: str = ""
     declared: bytes = b""
+    position: int = 0
+    """Of the outcome that a StepFailed comes from."""
 
     @classmethod
     def of(cls, error: BaseException, exceptions: Exceptions) -> Error | None:
@@ -79,7 +84,7 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
             errors = [cls.of(member, exceptions) for member in members]
             return None if None in errors else errors[0]
         if isinstance(error, StepFailed):
-            return cls("StepFailed", shorten(str(error)), error.type, shorten(error.text))
+            return cls("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
         if isinstance(error, (WaitTimeout, Canceled)):
             return cls("Canceled" if isinstance(error, Canceled) else "WaitTimeout", shorten(str(error)))
         if declared := exceptions.encode(error):
@@ -90,7 +95,9 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
     def restore(self, exceptions: Exceptions) -> Exception:
         """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
         if self.kind == "StepFailed":
-            return StepFailed(self.message, type=self.type, text=self.text)
+            failed = StepFailed(self.message, type=self.type, text=self.text)
+            failed._position = self.position
+            return failed
         if self.kind != "declared":
             return Canceled(self.message) if self.kind == "Canceled" else WaitTimeout(self.message)
         failure = CallFailed(self.message, type=self.type, text=self.text)
@@ -153,6 +160,23 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """Where an attempt goes on that began under a former owner of the run."""
     cancels_tasks: bool = False
     """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
+
+    @property
+    def size(self) -> int:
+        """At least the number of its stored bytes."""
+        failures = sum(len(failure.text) for failure in self.failures)
+        error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
+        return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
+
+    def set_position(self, position: int) -> None:
+        """Make it the outcome at a position."""
+        self.position = position
+        if self.error is not None and self.error.kind == "StepFailed":
+            self.error = msgspec.structs.replace(self.error, position=position)
+
+    def summary(self) -> JournalEntry:
+        """Return what an operator sees of an open entry in a list of runs."""
+        return JournalEntry(self.kind, self.name, self.started, self.line, until=self.until)
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True):

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from types import FrameType
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 import msgspec
 
@@ -40,17 +40,19 @@ class StepPolicy(NamedTuple):
     retry: Retry
     timeout: float
     concurrency: int | None
+    on_exhausted: Literal["fail", "stuck"]
 
 
 class StepContext(Context):
     """The context of one attempt at a ``@step``. ``mistake`` is a reason for the run to be stuck, with its line."""
 
-    __slots__ = ("mistake", "program", "step_id")
+    __slots__ = ("attempt", "mistake", "program", "step_id")
 
-    def __init__(self, name: str, program: Program, step_id: str) -> None:
+    def __init__(self, name: str, program: Program, step_id: str, attempt: int) -> None:
         super().__init__(name)
         self.program = program
         self.step_id = step_id
+        self.attempt = attempt
         self.mistake: tuple[str, str] | None = None
 
 

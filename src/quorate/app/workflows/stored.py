@@ -14,7 +14,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal import END, INPUT, VERSION, Error, JournalEntry, Parent, RunRecord
+from quorate.app.workflows.journal import END, INPUT, VERSION, Error, JournalEntry, Parent, Repair, RunRecord
 from quorate.app.workflows.program import Program
 from quorate.errors import Overloaded
 from quorate.limits import VALUE_BYTES_MAX
@@ -26,6 +26,9 @@ TIMER: Final = b"quorate.timer"
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 OVERHEAD_BYTES: Final = 64 << 10
+OTHER_ENTRIES: Final = 6
+"""The other rows that a commit may hold besides attempts: a wait, its signal, two reminders and two index rows."""
+REPAIRS_KEPT: Final = 20
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -44,6 +47,8 @@ class StoredRun:
         largest = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX)
         self.value_max: Final = max(largest - OVERHEAD_BYTES, largest // 2)
         """The size of the largest input, result or signal."""
+        self.entries_max: Final = max(state.key.slot.storage.store.entries_max - OTHER_ENTRIES, 1)
+        """How many entries of the journal fit into a commit."""
         self._program = program
         self._clock = clock
         self._outcome: JournalEntry | None = None
@@ -53,6 +58,11 @@ class StoredRun:
         record: RunRecord | None = await self.state.get(RunRecord, default=None)
         if record is not None:
             self.record, self.exists = record, True
+
+    @property
+    def is_finalized(self) -> bool:
+        """Whether entries may have a meaning that Quorate 0.3 does not know."""
+        return self.state.key.slot.storage.formats.is_finalized
 
     def check_size(self, data: bytes, role: str) -> None:
         """Raise LimitExceeded for a value that is too large."""
@@ -79,19 +89,34 @@ class StoredRun:
             return self.journal.put(name, entry)
         state.attempted_writes += state.transaction() is not None
         changes = state.edit()
-        row = b"journal/%d/%b" % (state.key.latest.generation("journal"), name.encode())
-        changes.add(Row("item", row, _encode(entry)))
+        changes.add(self._row(name, entry))
         return state.save(changes)
+
+    def _row(self, name: str, entry: JournalEntry) -> Row:
+        return Row(
+            "item", b"journal/%d/%b" % (self.state.key.latest.generation("journal"), name.encode()), _encode(entry)
+        )
+
+    async def write_all(self, entries: dict[str, JournalEntry]) -> None:
+        """Write open entries outside of a transaction, in few commits."""
+        left = list(entries.items())
+        while left:
+            await self.state.prepare()
+            changes, size = self.state.edit(), 0
+            while left and len(changes.entries) < self.entries_max and size < self.value_max // 2:
+                size += left[-1][1].size
+                changes.add(self._row(*left.pop()))
+            await self.state.save(changes)
 
     # Beginning and end
 
-    async def start(self, input: bytes, digest: bytes, headers: dict[str, str] | None) -> JournalEntry:
+    async def start(self, input: bytes, digest: bytes, shape: bytes, headers: dict[str, str] | None) -> JournalEntry:
         """Store a new run, and return the entry of its input."""
         now, patches = self._clock.now(), self._program.patches
         await self.state.prepare("a workflow", format=3)
         record = RunRecord(
             os.urandom(12).hex(), version=VERSION, status="running", started=now, digest=digest,
-            epoch=self.state.key.slot.epoch, headers=headers, known_patches=patches,
+            epoch=self.state.key.slot.epoch, headers=headers, known_patches=patches, shape=shape,
         )  # fmt: skip
         await self.state.put(record)
         await self.state.set_reminder(RUNNING, now)
@@ -105,7 +130,8 @@ class StoredRun:
         await self.save(
             incarnation=os.urandom(12).hex(), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
             known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",
-            timer=None, waits=(), reason="", line="",
+            timer=None, waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(),
+            has_ignored_cancel=self.record.has_ignored_cancel or self.record.cancel == "raised",
         )  # fmt: skip
         return await self._put_input(input)
 
@@ -123,10 +149,10 @@ class StoredRun:
         if parents and len(value) + len(error.declared if error else b"") < self.value_max // 2:
             parents -= await self._notify(1)
         is_canceled = error is not None and error.kind == "Canceled" and fields.get("cancel", self.record.cancel)
+        fields = {"reason": "" if error is None else error.message[:500], "line": "", **fields}
         await self.save(
             status="completed" if error is None else "canceled" if is_canceled else "failed", ended=now, waits=(),
-            is_waiting=False, parents=parents, timer=now if parents else now + self._program.retention, line="",
-            reason="" if error is None else error.message[:500], **fields,
+            is_waiting=False, parents=parents, timer=now if parents else now + self._program.retention, **fields,
         )  # fmt: skip
 
     async def outcome(self) -> JournalEntry:
@@ -145,6 +171,35 @@ class StoredRun:
             await self.save(timer=erase_at)
         else:
             await self.state.erase()
+
+    # Repairs
+
+    def note_repair(self, from_step: int | None, position: int) -> tuple[Repair, ...]:
+        """Return the ``repairs`` of the record with a new one."""
+        repair = Repair(self._clock.now(), self.record.status, from_step, position)
+        return (*self.record.repairs[1 - REPAIRS_KEPT :], repair)
+
+    async def begin_repair(self, from_step: int | None, position: int) -> None:
+        """Let a stuck or failed run go on once its driver has changed the journal. Its retention stops."""
+        if self.record.ended is not None:
+            await self.journal.delete(END)
+            self._outcome = None
+        await self.save(
+            repairs=self.note_repair(from_step, position), is_repairing=True, generation=self.record.generation + 1,
+            status="running", ended=None, timer=None, reason="", line="",
+        )  # fmt: skip
+
+    async def end_repair(self, steps: int) -> None:
+        """Forget the patches behind the outcomes that the last repair has forgotten."""
+        record, repair = self.record, self.record.repairs[-1]
+        marks, seen = record.patch_marks, repair.position - 1
+        if repair.from_step is not None:
+            marks = {name: mark for name, mark in marks.items() if mark.position < seen}
+        await self.save(
+            is_repairing=False, steps=steps, passed=min(record.passed, seen - 1), patch_marks=marks,
+            patches=tuple(name for name in record.patches if name in marks or name not in record.patch_marks),
+            known_patches=record.known_patches if repair.from_step is None else self._program.patches,
+        )  # fmt: skip
 
     # Parents
 
@@ -187,6 +242,14 @@ class StoredRun:
             f"{name}/{end}", JournalEntry("signal", name, self._clock.now(), value=value)
         )
         return {**signals, name: (first, end + 1)}
+
+    async def unread_signal(self, outcome: JournalEntry) -> None:
+        """Put the signal that a wait has consumed in front of the unread ones."""
+        name = outcome.name.partition(" ")[2]
+        first, end = self.record.signals.get(name, (0, 0))
+        signal = JournalEntry("signal", name, outcome.ended or outcome.started, value=outcome.value)
+        await self.state.map("signals", JournalEntry).put(f"{name}/{first - 1}", signal)
+        await self.save(signals={**self.record.signals, name: (first - 1, end)})
 
     async def next_signal(self, name: str) -> JournalEntry | None:
         """Return the oldest unread signal of a name."""

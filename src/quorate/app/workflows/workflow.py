@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.context import current
@@ -16,7 +16,7 @@ from quorate.app.workflows.program import POLICY, StepContext, StepPolicy
 from quorate.app.workflows.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
 
-__all__ = ["ID_BYTES_MAX", "Workflow", "step", "step_id"]
+__all__ = ["ID_BYTES_MAX", "Workflow", "attempt", "step", "step_id"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -105,7 +105,13 @@ def step(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Corout
 @overload
 def step(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
-def step(*, retry: Retry = ..., timeout: Duration = STEP_SECONDS, concurrency: int | None = None) -> Decorator: ...
+def step(
+    *,
+    retry: Retry = ...,
+    timeout: Duration = STEP_SECONDS,
+    concurrency: int | None = None,
+    on_exhausted: Literal["fail", "stuck"] = "fail",
+) -> Decorator: ...
 def step(
     function: Callable[..., Any] | None = None,
     /,
@@ -113,23 +119,29 @@ def step(
     retry: Retry = Retry(),  # noqa: B008
     timeout: Duration = STEP_SECONDS,
     concurrency: int | None = None,
+    on_exhausted: Literal["fail", "stuck"] = "fail",
 ) -> Any:
     """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
 
     * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
+    * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
+      fix, and gives the step fresh attempts when the run is resumed.
     """
     if not isinstance(retry, Retry):
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise ConfigError(f"invalid concurrency={concurrency!r}: expected a whole number of at least 1, or None")
+    if on_exhausted not in ("fail", "stuck"):
+        raise ConfigError(f'invalid on_exhausted={on_exhausted!r}: expected "fail" or "stuck"')
     seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
 
     def decorate(function: Callable[..., Any]) -> Any:
         if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
-        policy, action = StepPolicy(call(function), retry, seconds, concurrency), f"the step {function.__name__}()"
+        policy = StepPolicy(call(function), retry, seconds, concurrency, on_exhausted)
+        action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())
         def begin(self: object, *arguments: Any, **named: Any) -> Any:
@@ -143,7 +155,16 @@ def step(
 
 def step_id() -> str:
     """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key."""
+    return _current_step("q.step_id()").step_id
+
+
+def attempt() -> int:
+    """Return the number of the running attempt at a step, from 1. One that was not counted leaves it unchanged."""
+    return _current_step("q.attempt()").attempt
+
+
+def _current_step(action: str) -> StepContext:
     context = current.get()
     if not isinstance(context, StepContext):
-        raise ConfigError("q.step_id() works only inside a method that is marked with @q.step")
-    return context.step_id
+        raise ConfigError(f"{action} works only inside a method that is marked with @q.step")
+    return context

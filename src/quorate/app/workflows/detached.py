@@ -1,0 +1,97 @@
+"""The attempts that go on in this worker after their runs have moved. ``handover.py`` is the side of the new owner."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from typing import Final, Protocol, final
+
+import msgspec
+
+from quorate.app.core._core import Deadlines
+from quorate.app.workflows.journal import JournalEntry
+from quorate.app.workflows.replay import Fault
+
+__all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
+
+KEEP_SECONDS: Final = 3600.0
+"""How long the result of an attempt waits for an owner of its run. After that, the step is repeated."""
+
+
+class Collect(msgspec.Struct, tag=True):
+    """Wait for an attempt, and return :class:`Collected`. With ``cancel``, the run has given its step up."""
+
+    token: str
+    cancel: bool = False
+
+
+class Forget(msgspec.Struct, tag=True):
+    """Forget an attempt, because its result is stored or its run has ended."""
+
+    token: str
+
+
+class Collected(msgspec.Struct):
+    """An attempt that is still running, has ended with an ``entry``, or has left nothing."""
+
+    is_running: bool = False
+    entry: JournalEntry | None = None
+    fault: tuple[str, str] | None = None
+    """Why the run has to be stuck, and the line."""
+
+
+class LocalAttempt(Protocol):
+    """The parts of :class:`Attempt` that are needed without its run."""
+
+    task: asyncio.Task[None]
+    entry: JournalEntry
+    fault: Fault | None
+    has_result: bool
+
+    def abandon(self) -> None: ...
+    def stop(self) -> None: ...
+
+
+@final
+class DetachedAttempts:
+    """The attempts by token. Each stays until its result is stored, so a second move cannot lose it."""
+
+    def __init__(self, deadlines: Deadlines) -> None:
+        self.attempts: Final[dict[str, LocalAttempt]] = {}
+        self._deadlines = deadlines
+
+    def add(self, attempt: LocalAttempt) -> str:
+        """Keep an attempt, and return its token."""
+        token = os.urandom(12).hex()
+        self.attempts[token] = attempt
+
+        def expire_later(_: object) -> None:
+            if token in self.attempts:
+                self._deadlines.add(time.monotonic() + KEEP_SECONDS, self.forget, token)
+
+        attempt.task.add_done_callback(expire_later)
+        return token
+
+    async def collect(self, request: Collect, until: float) -> Collected:
+        """Return the result of an attempt, or at ``until`` that it is still running."""
+        if (attempt := self.attempts.get(request.token)) is None:
+            return Collected()
+        if request.cancel:
+            attempt.abandon()
+        await asyncio.wait([attempt.task], timeout=max(until - time.monotonic(), 0.0))
+        if not attempt.task.done():
+            return Collected(is_running=True)
+        fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)
+        return Collected(False, attempt.entry if attempt.has_result else None, fault)
+
+    def forget(self, token: str) -> None:
+        """Remove an attempt, and interrupt it if it is running."""
+        if (attempt := self.attempts.pop(token, None)) is not None:
+            self._deadlines.remove(token)
+            attempt.stop()
+
+    def forget_all(self) -> None:
+        """Interrupt all attempts, because the worker's session is gone, and the owners no longer wait for them."""
+        for token in list(self.attempts):
+            self.forget(token)

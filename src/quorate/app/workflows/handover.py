@@ -1,0 +1,102 @@
+"""An attempt that began under a former owner of its run, and goes on in that worker.
+
+The former owner has stored its name, its session and a token in the step's entry. Each later owner asks that worker for
+the token's result, stores it in place of the entry, and then lets the worker forget it. So only that attempt's result
+is accepted, once. When the session is gone, the attempt is taken for lost, and the step is repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.core.records.wire import ADMIN, Call, Reply
+from quorate.app.workflows.detached import Collect, Collected, Forget
+from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.journal import JournalEntry
+from quorate.app.workflows.replay import Fault
+from quorate.errors import QuorateError
+
+__all__ = ["RemoteAttempt"]
+
+POLL_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 0.2
+
+
+@final
+class RemoteAttempt:
+    """Stands for the attempt in its run's present owner. It has the interface of :class:`Attempt`."""
+
+    task: asyncio.Task[None]
+    can_outlast_move: Final = False
+    is_executing: Final = True
+
+    def __init__(self, engine: Engine, key: str, entry: JournalEntry, *, is_abandoned: bool) -> None:
+        assert entry.runner is not None, "the former owner has stored a token"
+        self.key = key
+        self.entry = entry
+        self.fault: Fault | None = None
+        self.has_result = self.is_stopped = self.is_inherited = False
+        self._engine = engine
+        self._runner = entry.runner
+        self._is_abandoned = is_abandoned
+        self._asking: asyncio.Task[bytes] | None = None
+
+    def abandon(self) -> None:
+        """Cancel the attempt. Its result is still awaited."""
+        if not self._is_abandoned:
+            self._is_abandoned = True
+            self._interrupt()
+
+    def stop(self) -> None:
+        """Stop waiting. The attempt goes on, and the next driver finds its token."""
+        self.is_stopped = True
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self._asking is not None:
+            self._asking.cancel()
+
+    async def run(self) -> None:
+        """Wait until the attempt has a result, or is lost."""
+        while not self.is_stopped:
+            worker = self._engine.table.workers.get(self._runner.worker)
+            self.is_inherited = worker is None or worker.session != self._runner.session
+            answer = Collected() if self.is_inherited else await self._collect()
+            if not answer.is_running:
+                self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
+                self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)
+                if not (self.has_result or self.is_inherited):
+                    self.confirm()
+                return
+
+    async def _collect(self) -> Collected:
+        asking = self._asking = asyncio.ensure_future(self._ask(Collect(self._runner.token, self._is_abandoned)))
+        try:
+            await asyncio.wait([asking])
+        finally:
+            asking.cancel()
+        if not asking.cancelled():
+            with contextlib.suppress(QuorateError):
+                return msgspec.msgpack.decode(asking.result(), type=Collected)
+            await self._engine.watcher.change(RETRY_SECONDS)
+        return Collected(is_running=True)
+
+    async def _ask(self, request: Collect | Forget) -> bytes:
+        call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
+        answer = await self._engine.caller.ask(self._runner.worker, call, POLL_SECONDS)
+        assert isinstance(answer, Reply), "a request has one answer"
+        return bytes(answer.value)
+
+    def confirm(self) -> None:
+        """Tell the worker in the background that the result is stored, or is not needed any more."""
+
+        async def tell() -> None:
+            with contextlib.suppress(QuorateError):  # then it waits until its time is up
+                await self._ask(Forget(self._runner.token))
+
+        self._engine.confirmations.add(task := self._engine.environment.tasks.start(tell()))
+        task.add_done_callback(self._engine.confirmations.discard)

@@ -1,0 +1,185 @@
+"""The steps and calls of a loaded run that have no outcome yet, and their attempts.
+
+::
+
+    due ──▶ running ──▶ finished ──▶ its entry is stored: an outcome, or a pause
+     ▲                                                                    │
+     └──────────────────────────── paused ◀───────────────────────────────┘
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Mapping
+from typing import Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.workflows.attempts import Attempt, Site
+from quorate.app.workflows.handover import RemoteAttempt
+from quorate.app.workflows.journal import KEPT, JournalEntry
+from quorate.app.workflows.replay import Replay, Step, is_workflow
+from quorate.errors import QuorateError
+
+__all__ = ["AnyAttempt", "OpenSteps"]
+
+AnyAttempt: TypeAlias = Attempt | RemoteAttempt
+
+
+@final
+class OpenSteps:
+    """The open steps of one run."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.running: Final[dict[str, AnyAttempt]] = {}
+        self.finished: Final[list[AnyAttempt]] = []
+        self.paused: dict[str, JournalEntry] = {}
+        """The stored entries of the steps that have no attempt now."""
+        self._pauses: list[tuple[float, str]] = []
+        """A heap with the end of each pause."""
+        self._due: list[str] = []
+        self._inherited: set[str] = set()
+        self._kept: dict[str, JournalEntry] = {}
+
+    def clear(self) -> None:
+        """Forget the steps of an earlier replay, none of which is running."""
+        self.paused, self._pauses, self._due = {}, [], []
+
+    def restore(self, entries: Mapping[str, JournalEntry], replay: Replay, *, is_inherited: bool) -> None:
+        """Take the open entries of a journal. ``is_inherited``: they may have been running when a worker died."""
+        self._inherited = set(replay.steps) if is_inherited else set()
+        self._kept = {key[len(KEPT) :]: entry for key, entry in entries.items() if key.startswith(KEPT)}
+        for key, entry in entries.items():
+            if entry.runner is not None and key not in replay.steps:
+                replay.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
+            elif entry.runner is None and key in replay.steps and not entry.position:
+                self.pause(key, entry)
+        self.collect(entries, cancel=False)
+
+    def collect(self, entries: Mapping[str, JournalEntry], *, cancel: bool) -> bool:
+        """Wait for the attempts that go on in other workers, or cancel them. Returns whether there are any."""
+        for key, entry in entries.items():
+            if entry.runner is not None and key not in self.paused:
+                self._start(RemoteAttempt(self.site.engine, key, entry, is_abandoned=cancel))
+        return bool(self.running)
+
+    def pause(self, key: str, entry: JournalEntry) -> None:
+        """Keep the entry of an open step until its next attempt is due."""
+        self.paused[key] = entry
+        heapq.heappush(self._pauses, (entry.until or 0.0, key))
+        self._due.append(key)  # the code may have given the step up meanwhile
+
+    @property
+    def next_time(self) -> float:
+        """When the next pause ends."""
+        while self._pauses and (
+            (entry := self.paused.get(self._pauses[0][1])) is None or (entry.until or 0.0) != self._pauses[0][0]
+        ):
+            heapq.heappop(self._pauses)
+        return self._pauses[0][0] if self._pauses else math.inf
+
+    @property
+    def has_work(self) -> bool:
+        """Whether an attempt is under way, or is held back only because the worker is stopping."""
+        return bool(self.running or self.finished or self._due)
+
+    def is_due(self, replay: Replay, now: float) -> bool:
+        """Return whether an attempt is under way or should start."""
+        self._find_due(replay, now)
+        return self.has_work
+
+    def _find_due(self, replay: Replay, now: float) -> None:
+        keys, replay.changed = self._due + replay.changed, []
+        while self._pauses and self.next_time <= now:
+            keys.append(heapq.heappop(self._pauses)[1])
+        self._due = []
+        for key in dict.fromkeys(keys):
+            if (step := replay.steps.get(key)) is None:
+                continue
+            if key in self.running:
+                if step.is_abandoned:
+                    self.running[key].abandon()
+            elif key in self.paused:
+                if not _must_wait(step, self.paused[key], now):
+                    self._due.append(key)
+            elif not (step.is_abandoned and any(attempt.key == key for attempt in self.finished)):
+                self._due.append(key)
+
+    def launch(self, replay: Replay, now: float) -> None:
+        """Start the attempts that are due, unless the worker is stopping."""
+        if replay.changed or self._due or self._pauses:
+            self._find_due(replay, now)
+        if not self._due or self.site.engine.is_stopping:
+            return
+        due, self._due = self._due, []
+        for key in due:
+            step = replay.steps[key]
+            attempt = Attempt(self.site, replay.instance, step, self.paused.pop(key, None), key in self._inherited)
+            self._inherited.discard(key)
+            kept = self._kept.pop(key, None)
+            if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
+                attempt.entry.value = kept.value
+            self._start(attempt)
+
+    def _start(self, attempt: AnyAttempt) -> None:
+        self.running[attempt.key] = attempt
+        attempt.task = self.site.engine.environment.tasks.start(self._run(attempt, self.site))
+
+    async def _run(self, attempt: AnyAttempt, site: Site) -> None:
+        error = None
+        try:
+            await attempt.run()
+        except QuorateError as raised:
+            error = raised
+        finally:
+            if self.running.get(attempt.key) is attempt:  # otherwise it was handed over
+                del self.running[attempt.key]
+                if attempt.has_result:
+                    self.finished.append(attempt)
+                    self._report(attempt.entry, site)
+                elif attempt.fault is None and not attempt.is_stopped:
+                    if attempt.is_inherited:
+                        self._inherited.add(attempt.key)
+                    self.pause(attempt.key, attempt.entry)
+                site.on_end(attempt.fault, error)
+
+    @staticmethod
+    def _report(entry: JournalEntry, site: Site) -> None:
+        """List a failing step among the worker's problems until it has an outcome."""
+        if entry.failures:
+            problems, subject = (
+                site.engine.environment.problems,
+                (site.activation.owned, site.activation.key, entry.name),
+            )
+            if entry.ended is None:
+                failures = entry.attempts + entry.prevented
+                problems.add(*subject, entry.failures[-1].text, failures=failures, retry_at=entry.until)
+            else:
+                problems.remove(*subject)
+
+    def stop(self, is_chosen: Callable[[AnyAttempt], bool] | None = None) -> None:
+        """End attempts without a result, by default all of them."""
+        for attempt in filter(is_chosen, self.running.values()):
+            attempt.stop()
+
+    def forget_remote(self) -> None:
+        """Interrupt the attempts in other workers, because the run has ended."""
+        for attempt in (*self.running.values(), *self.finished):
+            attempt.confirm()
+
+    def detach(self) -> dict[str, JournalEntry]:
+        """Let the running steps go on without this run. Returns their entries, with the tokens for the next owner."""
+        tokens = {}
+        for key, attempt in list(self.running.items()):
+            if isinstance(attempt, Attempt) and attempt.can_outlast_move:
+                del self.running[key]
+                attempt.end_trial()
+                tokens[key] = msgspec.structs.replace(attempt.entry, runner=self.site.engine.detach(attempt))
+        return tokens
+
+
+def _must_wait(step: Step, entry: JournalEntry, now: float) -> bool:
+    """Return whether a step must back off. A cancel ends the pause before a retry, but not before a skip."""
+    return (entry.until or 0.0) > now and (not step.is_abandoned or entry.error is not None)

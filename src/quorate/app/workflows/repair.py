@@ -1,0 +1,145 @@
+"""Changes the journal of a run that an operator or a program has resumed.
+
+``resume()`` only notes the repair in the record, because a journal may be too long for one commit. The driver then
+forgets outcomes from the last to the first, so that the next owner can start over after a crash at any point.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, TypeAlias
+
+from quorate.app.workflows.journal import END, INPUT, KEPT, JournalEntry, shorten
+from quorate.app.workflows.replay import Replay
+from quorate.app.workflows.stored import StoredRun
+from quorate.errors import InvalidArgument
+
+__all__ = ["apply_repair", "find_position"]
+
+Entries: TypeAlias = Mapping[str, JournalEntry]
+
+CLEAN_UP_STEPS_MAX: Final = 20
+"""How many steps a failed run forgets that it has reached only because of the failure, as in a ``finally`` block."""
+_ATTEMPTED: Final = ("step", "call", "read")
+
+
+def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
+    """Return the position from which a repair forgets outcomes. Raises InvalidArgument if it is not possible."""
+    outcomes = _outcomes(entries)
+    if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
+        raise InvalidArgument(
+            f"{shown} has run a compensation, so it can only begin again: resume it with from_step=1 (--from-step 1)"
+        )
+    if from_step is not None:
+        if not 1 <= from_step <= (last := max((entry.position for _, entry in outcomes), default=0) + 1):
+            raise InvalidArgument(f"invalid from_step={from_step} for {shown}: expected a position from 1 to {last}")
+        return from_step
+    error = entries[END].error
+    assert error is not None, "the run has failed"
+    failures = [
+        entry.position
+        for _, entry in outcomes
+        if entry.kind in _ATTEMPTED and entry.error and error.kind == entry.error.kind == "StepFailed"
+        and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
+    ]  # fmt: skip
+    if not failures:
+        raise InvalidArgument(
+            f"{shown} has failed with {error.type if error.kind == 'declared' else error.kind}, and not because a step "
+            "ran out of attempts: choose where it continues with from_step= (--from-step)"
+        )
+    # An error of Quorate 0.3 does not name its step. Equal ones without a success in between have failed together.
+    succeeded = max(
+        (entry.position for _, entry in outcomes if not entry.error and entry.position < failures[-1]), default=0
+    )
+    return next(position for position in failures if position > succeeded)
+
+
+async def apply_repair(
+    stored: StoredRun,
+    entries: Entries,
+    create_replay: Callable[[], Replay],
+    in_turn: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
+) -> None:
+    """Carry out the last repair of a run that has no attempt under way. ``in_turn`` commits a function's writes."""
+    repair = stored.record.repairs[-1]
+    if repair.from_step is None:
+        changes = _plan_retries(entries, repair.position, create_replay)
+    else:
+        open_steps = [key for key, entry in entries.items() if entry.kind in _ATTEMPTED and not entry.position]
+        outcomes = [key for key, entry in reversed(_outcomes(entries)) if entry.position >= repair.position]
+        changes = dict.fromkeys(open_steps + outcomes)
+    batch: dict[str, JournalEntry | None] = {}
+    size = 0
+    for key, replacement in changes.items():
+        if batch and (2 * len(batch) + 2 > stored.entries_max or size + entries[key].size > stored.value_max):
+            await in_turn(functools.partial(_rewrite, stored, entries, batch))
+            batch, size = {}, 0
+        batch[key], size = replacement, size + entries[key].size
+    last = max((entry.position for key, entry in entries.items() if key not in changes), default=0)
+
+    async def finish() -> None:
+        await _rewrite(stored, entries, batch)
+        await stored.end_repair(last)
+
+    await in_turn(finish)
+
+
+def _outcomes(entries: Entries) -> list[tuple[str, JournalEntry]]:
+    return sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
+
+
+def _plan_retries(
+    entries: Entries, position: int, create_replay: Callable[[], Replay]
+) -> dict[str, JournalEntry | None]:
+    """Return the open entries that replace the failure at a position and what it has canceled, or None to delete."""
+    reopened = {
+        key: _reopen(entry)
+        for key, entry in reversed(_outcomes(entries))
+        if entry.position >= position and entry.kind in _ATTEMPTED
+        and entry.error and entry.error.kind in ("StepFailed", "Canceled")
+    }  # fmt: skip
+
+    def first_mismatch(without: Mapping[str, object]) -> str | None:
+        replay, kept = create_replay(), {key: entry for key, entry in entries.items() if key not in without}
+        for _ in replay.replay(entries[INPUT], kept):
+            pass
+        replay.unload()
+        return (
+            None if replay.fault is None else next((key for key in kept if kept[key].position == replay.position), "")
+        )
+
+    # Without the failure, the code no longer reaches the steps of its clean-up. If the code has changed, the run is
+    # left to become stuck, because it cannot be told which steps those were.
+    unreached: dict[str, JournalEntry | None] = {}
+    if first_mismatch({}) is None:
+        while (key := first_mismatch(reopened | unreached)) is not None:
+            if not key or entries[key].position < position or len(unreached) == CLEAN_UP_STEPS_MAX:
+                return reopened
+            unreached[key] = None
+    return dict(reversed(unreached.items())) | reopened
+
+
+def _reopen(entry: JournalEntry) -> JournalEntry | None:
+    """A step keeps its id. A call gets a new one, because its receiver has recorded that the old one is skipped."""
+    if entry.kind != "step":
+        return None
+    return JournalEntry(
+        entry.kind, entry.name, entry.started, entry.line, entry.digest, entry.arguments, failures=entry.failures,
+        shape=entry.shape, generation=entry.generation,
+    )  # fmt: skip
+
+
+async def _rewrite(stored: StoredRun, entries: Entries, changes: Mapping[str, JournalEntry | None]) -> None:
+    for key, replacement in changes.items():
+        entry = entries[key]
+        await (stored.journal.delete(key) if replacement is None else stored.write(key, replacement))
+        if entry.kind == "cancel":
+            await stored.save(cancel="requested")
+        elif entry.kind == "signal" and entry.error is None:
+            await stored.unread_signal(entry)
+        elif entry.kind == "call" and entry.value and entry.name.endswith((".start", ".follow")):
+            # The child may have been erased since. Its outcome is in the journal under this key, or will arrive there.
+            await stored.write(
+                KEPT + key, JournalEntry("child", entry.name, entry.started, digest=entry.digest, value=entry.value)
+            )
