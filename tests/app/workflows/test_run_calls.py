@@ -60,6 +60,7 @@ async def lose_outcome_of_call(world, script):
     await world.gates["gate"].reached()
     await run.signal(world.Flow.go, None)
     await until(lambda: status_of(run), "stuck")
+    await world.rig.crash(run)  # or it would store the outcome, although it is stuck
     world.gates["gate"].open()
     await world.rig.settle()
 

@@ -61,8 +61,22 @@ class Attempt:
     """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
     __slots__ = (
-        "_id", "_instance", "_interruptible", "_is_late", "_site", "_trial", "_was_abandoned", "entry", "fault",
-        "has_result", "is_executing", "is_inherited", "is_stopped", "key", "step", "task",
+        "_id",
+        "_instance",
+        "_interruptible",
+        "_is_abandoned",
+        "_is_late",
+        "_site",
+        "_trial",
+        "entry",
+        "fault",
+        "has_result",
+        "is_executing",
+        "is_inherited",
+        "is_stopped",
+        "key",
+        "step",
+        "task",
     )  # fmt: skip
 
     task: asyncio.Task[None]
@@ -77,7 +91,9 @@ class Attempt:
         entry.is_compensation, entry.shape = step.is_compensation, step.shape
         self.fault: Fault | None = None
         """Why the run has to be stuck."""
-        self.has_result = self.is_executing = self.is_stopped = self._is_late = self._was_abandoned = False
+        self.has_result = self.is_executing = self.is_stopped = self._is_late = False
+        self._is_abandoned = step.is_abandoned
+        """The flag of the step cannot serve, because unloading the run sets it too."""
         name = fingerprint(step.key, entry.generation) if entry.generation else fingerprint(step.key)
         self._id = f"{record.incarnation}-{name[:16]}"
         self._site = site
@@ -97,8 +113,8 @@ class Attempt:
 
     def abandon(self) -> None:
         """Interrupt the attempt once, because the run has given its step up. It still gets a result."""
-        if not self._was_abandoned:
-            self.step.is_abandoned = self._was_abandoned = True
+        if not self._is_abandoned:
+            self._is_abandoned = True
             self._interrupt()
 
     def stop(self) -> None:
@@ -113,17 +129,17 @@ class Attempt:
         """Make the attempt, and set ``has_result`` if ``entry`` has one. Raises if the run's own store fails."""
         step, entry = self.step, self.entry
         self._site.program.extensions.resume(step.headers)
-        if not (self.is_stopped or step.is_abandoned or entry.error or entry.value):
+        if not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
             self._interruptible = asyncio.current_task()
             try:
                 await (self._run_step() if step.kind == "step" else self._run_call())
             except asyncio.CancelledError:
-                if not (self.is_stopped or step.is_abandoned):
+                if not (self.is_stopped or self._is_abandoned):
                     raise
             finally:
                 self._interruptible, self.is_executing = None, False
         if not entry.value and not self.is_stopped:
-            if step.is_abandoned:
+            if self._is_abandoned:
                 entry.error = entry.error or Error("Canceled", "the run does not wait for this step any more")
             if entry.error is not None and step.kind == "call":
                 await self._skip(entry.error)
@@ -230,7 +246,7 @@ class Attempt:
             self.end_trial()
             raise
         self._interruptible = task
-        return not (self.is_stopped or self.step.is_abandoned or site.engine.is_stopping)
+        return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
     async def _store_mark(self) -> None:
         if self._trial is not None:
@@ -278,7 +294,7 @@ class Attempt:
             decision, failure = error, CallFailed(str(error), type=type(error).__name__, text=str(error))
         except BaseException as error:
             where = f"{program.name} {self._instance.id!r}: the step {step.name}()"
-            if isinstance(error, asyncio.CancelledError) and (self.is_stopped or step.is_abandoned):
+            if isinstance(error, asyncio.CancelledError) and (self.is_stopped or self._is_abandoned):
                 failure = CallFailed(f"{where} was interrupted", type="CancelledError")
                 raise
             if isinstance(error, asyncio.CancelledError) and self._is_late:
@@ -363,7 +379,7 @@ class Attempt:
             entry.error, entry.until = msgspec.msgpack.decode(data, type=Error), None
         elif verdict == DIFFERENT:
             self._refuse(different_arguments(step))
-        elif verdict == ERASED and not (is_workflow(step.reference) or step.is_abandoned):
+        elif verdict == ERASED and not (is_workflow(step.reference) or self._is_abandoned):
             self._refuse(
                 f"{step.name} has taken effect, but its result was erased with its key before the run could store it: "
                 "end the run with `quorate app runs`"

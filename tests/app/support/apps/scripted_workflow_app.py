@@ -52,6 +52,9 @@ class World:
         await self.rig.settle()
         return run
 
+    async def status_of(self, run):
+        return (await run.status()).status
+
     async def act(self, name):
         """Do what the name of a step says."""
         self.log.append(name)
@@ -140,6 +143,19 @@ def declare(world):
         @q.step(retry=q.Retry(attempts=1))
         async def evaluate(self, name: str) -> Any:
             return await world.scripts[name](self)
+
+        @q.step(retry=q.Retry(attempts=2, pause=10), on_exhausted="stuck")
+        async def insist(self, name: str) -> Any:
+            world.ids.append(q.step_id())
+            return await world.scripts[name](self)
+
+        @q.step(retry=q.Retry(attempts=3, pause=10))
+        async def retried(self, name: str) -> Any:
+            return await world.scripts[name](self)
+
+        @q.step(retry=q.Retry(attempts=1))
+        def block(self, name: str) -> Any:
+            return world.scripts[name](self)
 
         @q.step
         def in_thread(self) -> bool:
