@@ -17,7 +17,8 @@ from quorate import ConfigError, InvalidArgument, Moved, NoQuorum, Overloaded, U
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.state import Inspector
 from quorate.app.core.records.head import decode_head
-from quorate.app.delivery import dispatcher, fair_queue, orphans, outbox, reminders, scheduler, work
+from quorate.app.delivery import dispatcher, fair_queue, orphans, outbox, poison, reminders, scheduler, work
+from quorate.app.runtime import watchdog
 from quorate.app.state import view
 from quorate.app.state.store import Address
 from quorate.testing import run_app
@@ -520,9 +521,50 @@ def test_policy_needs_an_idempotent_method():
         q.call(idempotent=True, retry=3)
 
 
+@pytest.fixture
+def deadly_sessions(monkeypatch):
+    """Let the loss of the session stand for a death. test_poison.py kills processes."""
+    monkeypatch.setattr(poison.PoisonDetector, "testify", lambda self, worker, was_blocked: worker)
+    monkeypatch.setattr(poison, "VERDICT_SECONDS", 0.0)
+
+
+@rigged
+async def test_outages_count_against_no_message_and_no_reminder(rig, monkeypatch):
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1, pause=0.01))
+    monkeypatch.setattr(watchdog, "BLOCKED_SECONDS", 3600.0)  # a slow machine is not a blocked loop
+    sender, _ = declare(rig)
+    messages, reminded = Gate(), Gate()
+
+    @rig.app.sharded(slots=2)
+    class Slow(Receiver):
+        @q.call(idempotent=True, timeout=600)
+        async def receive(self, number: int) -> None:
+            await messages.wait()
+            await super().receive(number)
+
+        @q.call
+        async def plan(self) -> None:
+            await self.remind("now", after=0)
+
+        async def on_reminder(self, name: str) -> None:
+            await reminded.wait()
+
+    await rig.start()
+    await sender.at("a").post("Slow", "message", [1])
+    await Slow.at("reminder").plan()
+    for outages in range(1, 5):
+        await asyncio.gather(messages.reached(outages), reminded.reached(outages))
+        await end_session(rig.worker)
+    await asyncio.gather(messages.reached(5), reminded.reached(5))
+    messages.open()
+    reminded.open()
+    await until(Slow.at("message").numbers, [1])
+    assert (await set_aside(rig), await rig.count_failures("WorkerLost")) == (0, 0)
+
+
+@pytest.mark.usefixtures("deadly_sessions")
 @rigged
 async def test_message_that_ends_its_worker_is_counted_and_its_neighbors_are_not(rig, monkeypatch):
-    """The loss of the session stands for a death; test_poison.py kills processes."""
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1, pause=0.01))
     sender, _ = declare(rig)
     running, deaths = set(), []
@@ -551,13 +593,15 @@ async def test_message_that_ends_its_worker_is_counted_and_its_neighbors_are_not
     await until(lambda: set_aside(rig), 1)
     for key in keys[:3]:
         await until(Fragile.at(key).numbers, [1])
-    assert deaths == [set(keys), set(keys), {"poison"}]
+    assert deaths[:2] == [set(keys), set(keys)]
+    assert (deaths[-1], len(deaths) <= 5) == ({"poison"}, True), "each further death halves the suspects"
     async with open_admin(rig.client, "rig") as admin:
         [message] = (await Inspector(admin, rig.worker.store).messages(None, None, 10))["messages"]
     assert (message["key"], message["failures"]) == ("poison", 1)
     assert "its worker died or lost its slots" in message["error"]
 
 
+@pytest.mark.usefixtures("deadly_sessions")
 @rigged
 async def test_reminder_that_ends_its_worker_is_paused_and_listed(rig):
     deaths = []

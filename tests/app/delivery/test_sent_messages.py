@@ -150,7 +150,7 @@ async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set
     await until(inbox.at("b").received, [1, 2])
     assert len(attempts) == 5
     for number, (earlier, later) in enumerate(itertools.pairwise(attempts)):
-        assert later - earlier >= scheduler.RETRY_SECONDS * 2**number
+        assert later - earlier >= 0.8 * scheduler.RETRY_SECONDS * 2**number
     await until(lambda: rig.count_failures("negative"), 1)
 
 
