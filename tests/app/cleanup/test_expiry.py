@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -9,12 +10,13 @@ import pytest
 import quorate.app as q
 from app.support.apps.erasure_app import declare
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import PATIENCE, Gate, until
+from app.support.fault_rig import PATIENCE, Counter, Gate, rigged, until
 from app.support.stored_rows import DAY, database, hold, on_every_store, rows, store
 from quorate import CallFailed, Indeterminate
 from quorate.app.cleanup import expiry
+from quorate.app.model.clock import Clock
 from quorate.app.placement.table import IMPORTED
-from quorate.app.state import scan
+from quorate.app.state import scan, write_time
 from quorate.app.state.key import SlotState
 from quorate.app.stores.cluster import ClusterStore
 from quorate.testing import run_app
@@ -290,7 +292,6 @@ async def test_round_rests_only_while_calls_arrive(monkeypatch, has_calls):
     async with run_app(app) as rig:
         await customer.at("anna").move("street")
         monkeypatch.setattr(expiry.ExpiryScan, "_visit", visit_and_call)
-        monkeypatch.setattr(expiry, "PAGE_KEYS", 1)
         monkeypatch.setattr(scan, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
         await rig.clock.advance(2 * expiry.FIRST_SECONDS)
         assert bool(rests) == has_calls
@@ -310,3 +311,33 @@ async def test_rounds_stop_while_nothing_is_written_and_a_write_brings_one_withi
         await customer.at("anna").move("road")
         await rig.clock.advance(DAY)
         assert rounds
+
+
+@pytest.mark.parametrize("after_first_round", [False, True])
+@rigged
+async def test_keys_expire_after_the_clock_was_set_back(rig, monkeypatch, after_first_round):
+    @rig.app.sharded(slots=1, expire=0.01)
+    class Short(Counter):
+        @q.call
+        async def put(self) -> None:
+            await self.state.put(1)
+
+    monkeypatch.setattr(write_time, "LATENESS_SECONDS_MIN", 0.01 if after_first_round else 1.0)
+    await rig.start()
+    await until(lambda: bool(rig.worker.expiry._visits) or not after_first_round)
+    monkeypatch.setattr(Clock, "now", lambda self: time.time() - 3600)
+    await Short.at("a").put()
+    await until(lambda: rig.worker.store.keys("Short", b"", 1), [])
+
+
+@in_event_loop
+async def test_round_goes_on_after_a_short_page_of_a_store(monkeypatch):
+    keys = ClusterStore.keys
+    monkeypatch.setattr(ClusterStore, "keys", lambda self, name, start, limit: keys(self, name, start, 1))
+    app, customer, _ = declare(expire=WEEK)
+    async with run_app(app) as rig:
+        await customer.at("zoe").move("street")
+        for _ in range(3):
+            await customer.at("anna").move("street")
+            await rig.clock.advance(4 * DAY)
+        assert await keys(rig.running.store, "Customer", b"", 10) == [b"anna"]

@@ -77,13 +77,13 @@ async def check_unrelated_work_arrives(sender, inbox):
 
 
 @pytest.fixture
-def few_hints(monkeypatch):
+def few_items(monkeypatch):
     monkeypatch.setattr(scheduler, "SCHEDULED_MAX", 40)
     monkeypatch.setattr(fair_queue, "QUEUED_MAX", 40)
     monkeypatch.setattr(fair_queue, "RUNNING_MAX", 100)
 
 
-@pytest.mark.usefixtures("few_hints")
+@pytest.mark.usefixtures("few_items")
 @pytest.mark.parametrize("count", [300, pytest.param(4000, marks=pytest.mark.long)])
 @rigged
 async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
@@ -116,7 +116,7 @@ async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
 
 
 @pytest.mark.own_store
-@pytest.mark.usefixtures("few_hints")
+@pytest.mark.usefixtures("few_items")
 @pytest.mark.parametrize("restart", [False, True])
 @rigged
 async def test_messages_for_an_absent_component_cost_no_task_and_are_woken_by_its_worker(rig, restart, monkeypatch):
@@ -143,7 +143,7 @@ async def test_messages_for_an_absent_component_cost_no_task_and_are_woken_by_it
         await until(lambda: rig.count_failures("has waited"), 0)
 
 
-@pytest.mark.usefixtures("few_hints")
+@pytest.mark.usefixtures("few_items")
 @rigged
 async def test_dropped_hints_are_not_passed_forever_by_new_messages(rig):
     sender, _ = declare(rig)
@@ -209,7 +209,7 @@ async def test_waiting_for_a_change_of_the_table_leaves_nothing_behind(rig):
     assert not watcher._waiting
 
 
-@pytest.mark.usefixtures("few_hints")
+@pytest.mark.usefixtures("few_items")
 @rigged
 async def test_slow_reminders_hold_up_no_other_component_and_all_arrive(rig):
     sender, inbox = declare(rig)
@@ -232,7 +232,7 @@ async def test_slow_reminders_hold_up_no_other_component_and_all_arrive(rig):
     assert gate.arrivals >= 200
 
 
-@pytest.mark.usefixtures("few_hints")
+@pytest.mark.usefixtures("few_items")
 @rigged
 async def test_more_failing_messages_than_hints_keep_their_pauses_and_all_arrive(rig):
     sender, inbox = declare(rig)

@@ -12,11 +12,10 @@ import pytest
 import quorate.app as q
 from app.support.fault_rig import Counter, Gate, rigged, until
 from quorate import CallFailed, ConnectionLost, LimitExceeded, NoQuorum, NotHappened, Overloaded
-from quorate.app.core._core import encode_head
+from quorate.app.core._core import Changes, encode_head
 from quorate.app.core.records.head import EMPTY, Result, decode_head
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.state import view
-from quorate.app.state.changes import Changes
 from quorate.app.state.store import Address
 
 pytestmark = pytest.mark.portable

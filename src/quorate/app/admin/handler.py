@@ -17,6 +17,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.admin import requests
+from quorate.app.core._core import Changes
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call, Reply, SendAnswer
@@ -28,7 +29,6 @@ from quorate.app.indexes.writer import IndexWriter
 from quorate.app.model.definition import Definition
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.results import make_room
 from quorate.app.state.runs import is_open_run

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 from urllib.parse import quote
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
+from quorate.app.core.records.rows import SWEEP_HEAD
 from quorate.app.delivery.receipts import SWEEP_RECEIPT
-from quorate.app.state.changes import SWEEP_HEAD, Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Kind
 from quorate.client.keys import prefix_end

@@ -20,9 +20,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import ERASED, Result
+from quorate.app.core.records.rows import SWEEP_ERASED
 from quorate.app.delivery.poison import TRIAL
-from quorate.app.state.changes import SWEEP_ERASED, Changes
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.store import Entry, Kind
 from quorate.client.keys import prefix_end

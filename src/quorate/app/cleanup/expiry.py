@@ -15,14 +15,14 @@ import time
 from typing import Final, final
 
 from quorate.app.cleanup.compaction import compact, may_be_compactable
-from quorate.app.core._core import slot_of
+from quorate.app.core._core import Changes, slot_of
 from quorate.app.core.records.head import ERASED, Head, decode_head
+from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import NEWEST_FORMAT, Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState, SlotState
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
@@ -57,7 +57,8 @@ class ExpiryScan:
         self._clock = host.storage.clock
         self._table = table
         self._definitions = [one for one in host.definitions.values() if one.state == "store" and not one.is_daemon]
-        self._next_rounds: TimerHeap[Definition] = TimerHeap(self._clock, self._begin)
+        self._pause_clock = MonotonicClock() if self._clock.can_jump else self._clock
+        self._next_rounds: TimerHeap[Definition] = TimerHeap(self._pause_clock, self._begin)
         self._running = 0
         self._visits: dict[SlotState, tuple[float, float]] = {}
         """When the last round of each slot began, and when one of its keys needs the next."""
@@ -74,7 +75,7 @@ class ExpiryScan:
             if definition.expire is not None:
                 await self._enable_expiry(definition)
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
-            self._next_rounds.add(definition, self._clock.now() + seconds)
+            self._schedule(definition, seconds)
 
     def close(self) -> None:
         """Begin no more rounds."""
@@ -87,8 +88,8 @@ class ExpiryScan:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
 
-    def _wake(self, definition: Definition) -> None:
-        self._next_rounds.add(definition, self._clock.now() + COMPACT_SECONDS)
+    def _schedule(self, definition: Definition, seconds: float) -> None:
+        self._next_rounds.add(definition, self._pause_clock.now() + seconds)
 
     def _begin(self, definition: Definition, due: float) -> None:
         self._storage.resting.pop(definition.name, None)
@@ -110,17 +111,19 @@ class ExpiryScan:
         due = max(min(map(self._due, slots), default=math.inf), now + shortest)
         needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
         if needs_rounds or not all(owned.state.is_compact for owned in slots):
-            self._next_rounds.add(definition, min(due, now + longest))
+            self._schedule(definition, min(due - now, longest))
         else:
-            self._storage.resting[definition.name] = functools.partial(self._wake, definition)
+            self._storage.resting[definition.name] = functools.partial(self._schedule, definition, COMPACT_SECONDS)
             if due < math.inf:
-                self._next_rounds.add(definition, due)
+                self._schedule(definition, due - now)
 
     def _slots(self, definition: Definition) -> list[OwnedSlot]:
         return [owned for owned in self._host.owned.values() if owned.definition is definition and not owned.closing]
 
     def _due(self, owned: OwnedSlot) -> float:
         began, due = self._visits.get(owned.state, (0.0, 0.0))
+        if began > self._clock.now():  # the clock was set back
+            return 0.0
         interval = min(owned.definition.expire or math.inf, COMPACT_SECONDS)
         return due if owned.state.is_compact else min(due, began + interval)
 

@@ -14,10 +14,11 @@ from urllib.parse import unquote
 
 from quorate.app.cleanup.compaction import ANY_MAP, compact
 from quorate.app.cleanup.erasure import sweep_erased
+from quorate.app.core._core import Changes
+from quorate.app.core.records.rows import SWEEP_ERASED, SWEEP_HEAD
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.receipts import SWEEP_RECEIPT, release
 from quorate.app.delivery.work import Done, Queue, QueueId, Verdict, WorkItem, WorkKind
-from quorate.app.state.changes import SWEEP_ERASED, SWEEP_HEAD, Changes
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
 from quorate.app.state.runs import STEP_RESULT, hold_result
 from quorate.app.state.store import Address, Entry, Kind

@@ -9,7 +9,7 @@ from typing import final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, TooLarge
+from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, Changes, Line, TooLarge
 from quorate.app.core.records.messages import Receipt
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, next_step, worker_lost
@@ -17,9 +17,7 @@ from quorate.app.delivery.receipts import is_in_outbox, sweep_of
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
 from quorate.app.placement.table import Table
-from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.incoming import Incoming
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView

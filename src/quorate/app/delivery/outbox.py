@@ -21,7 +21,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import calls_of_messages
+from quorate.app.core._core import Changes, calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
@@ -43,7 +43,6 @@ from quorate.app.delivery.work import (
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry, backoff
 from quorate.app.placement.table import FORMAT, Table
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import Problems, describe_error

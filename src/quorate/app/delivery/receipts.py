@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.messages import Receipt, StoredMessage
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 from quorate.client.keys import prefix_end

@@ -11,6 +11,7 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.poison import TRIAL, PoisonDetector, next_step, worker_lost
 from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
@@ -19,7 +20,6 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Address, Entry

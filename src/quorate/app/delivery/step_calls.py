@@ -13,7 +13,7 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS
+from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS, Line
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, worker_lost
@@ -22,7 +22,6 @@ from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.placement.table import Table
-from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Entry

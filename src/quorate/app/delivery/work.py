@@ -2,16 +2,16 @@
 
 ::
 
-    stored ──▶ scheduled ──▶ queued ──▶ starting ──▶ running ──▶ verdict
+    stored ◀─▶ scheduled ◀─▶ queued ──▶ starting ──▶ running ──▶ verdict
        ▲           ▲           ▲                                    │
-       └───────────┴───────────┴──────────── held ◀─────────────────┘
+       └───────────┴───────────┴────────────────────────────────────┘
 
 * stored: only its row exists. The store is authoritative, so a worker may forget any item that does not run.
 * scheduled: it is due soon, and waits in the timers of ``scheduler.py``.
 * queued: it is due, and waits in ``fair_queue.py`` for its receiver or for a budget.
 * starting: ``dispatcher.py`` has given it a task, and it counts against its budget.
 * running: it has run for so long that another item may start.
-* held: an operator is changing its rows.
+* held: an operator is changing its rows. An item gets there in place of the first three states, and is queued next.
 
 An attempt reads the row first, so an outdated item does no harm.
 """

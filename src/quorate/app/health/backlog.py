@@ -64,7 +64,8 @@ class BacklogCounter:
     async def _count_rows(self, component: str, kind: Listed, time_of: Callable[[Row], float]) -> WorkCount:
         """Count the rows of one kind. Reminders count only if they are due."""
         pile, read, size = WorkCount(), 0, 0
-        scan = PacedScan(functools.partial(self._store.entries, component, kind, None), FIRST_PAGE_ROWS)
+        read_page = functools.partial(self._store.entries, component, kind, None)
+        scan = PacedScan(read_page, FIRST_PAGE_ROWS, ends_short=True)
         async for rows in scan:
             now = self._clock.now()
             for row in rows:

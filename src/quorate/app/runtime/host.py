@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import FLOOD_SHARE, BaseHost
+from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Claim, SlotId
 from quorate.app.core.records.wire import STEP, Call, SendAnswer
@@ -27,7 +27,6 @@ from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.methods import Method
 from quorate.app.runtime.activation import CANCEL_SECONDS, DEACTIVATE_SECONDS, Activation
-from quorate.app.runtime.capacity import Line
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.incoming import Cast, Incoming, Stream
 from quorate.app.runtime.invocation import Invocation

@@ -1,4 +1,4 @@
-"""The tasks of a worker, each with clean context variables. ``core/tasks.pxi`` starts those of invocations."""
+"""The tasks of a worker, each with clean context variables. ``core/worker/tasks.pxi`` starts those of invocations."""
 
 from __future__ import annotations
 

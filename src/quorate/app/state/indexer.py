@@ -10,10 +10,10 @@ from typing import Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
 from quorate.app.model.search import index_prefix
-from quorate.app.state.changes import Changes
 from quorate.app.state.store import Entry
 from quorate.app.values.terms import encode_term
 from quorate.errors import InvalidArgument

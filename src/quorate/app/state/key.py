@@ -18,11 +18,11 @@ from typing import Final, Protocol, TypeVar, final
 
 import msgspec
 
-from quorate.app.core._core import BaseKeyState, Batch, TooLarge, Window, encode_head
+from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
+from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
-from quorate.app.state.changes import BUNDLE, Changes
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.app.state.write_time import note_write

@@ -9,11 +9,11 @@ from urllib.parse import quote
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.model.state import StateMap
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState, MapReader
 from quorate.app.state.store import Entry, Kind, scan_back
 from quorate.app.values.annotations import name_of

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.app.core._core import OVERHEAD_BYTES, find_in_head
+from quorate.app.core._core import OVERHEAD_BYTES, Changes, find_in_head
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
 from quorate.errors import Unsupported

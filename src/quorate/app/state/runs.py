@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Result, decode_head
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 

@@ -16,15 +16,21 @@ REST_SECONDS_MAX: Final = 1.0
 
 @final
 class PacedScan(Generic[T]):
-    """An async iterator over pages. ``read(after, limit)`` returns the rows after a row, or the first ones for None."""
+    """An async iterator over pages. ``read(after, limit)`` returns the rows after a row, or the first ones for None.
 
-    def __init__(self, read: Callable[[T | None, int], Awaitable[Sequence[T]]], limit: int) -> None:
+    An empty page ends it. With ``ends_short``, so does one below the limit, which saves a read.
+    """
+
+    def __init__(
+        self, read: Callable[[T | None, int], Awaitable[Sequence[T]]], limit: int, *, ends_short: bool = False
+    ) -> None:
         self.limit = limit
         """The number of rows in the next page."""
         self.after: T | None = None
         """The last row so far."""
         self.is_done = False
         self._read = read
+        self._ends_short = ends_short
         self._began = 0.0
 
     def __aiter__(self) -> PacedScan[T]:
@@ -33,7 +39,7 @@ class PacedScan(Generic[T]):
     async def __anext__(self) -> Sequence[T]:
         self._began = time.monotonic()
         page = () if self.is_done else await self._read(self.after, self.limit)
-        self.is_done = len(page) < self.limit
+        self.is_done = len(page) < (self.limit if self._ends_short else 1)
         if not page:
             raise StopAsyncIteration
         self.after = page[-1]

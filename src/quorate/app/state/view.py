@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core._core import MUST_WAIT, BaseStateView
+from quorate.app.core._core import MUST_WAIT, BaseStateView, Changes
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.head import Result
@@ -27,7 +27,6 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Context, current
 from quorate.app.model.definition import Definition
 from quorate.app.model.state import State, StateMap
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.maps import StoredMap
 from quorate.app.state.results import find_result, make_room, result_entry, spill

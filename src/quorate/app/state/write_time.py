@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
-from quorate.app.state.changes import Changes
 
 __all__ = ["lateness", "note_write"]
 
