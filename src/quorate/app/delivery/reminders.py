@@ -11,6 +11,7 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core._core import Changes
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.poison import TRIAL, Mark, PoisonDetector, worker_lost
@@ -20,7 +21,6 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
-from quorate.app.state.changes import Changes
 from quorate.app.state.key import KeyState
 from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Address, Entry
