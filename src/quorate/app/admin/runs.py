@@ -1,8 +1,12 @@
-"""Lists and counts workflow runs for operators. ``workflows/control.py`` reads and changes a single run."""
+"""Lists, counts and resumes workflow runs for operators. ``workflows/control.py`` reads and changes a single run."""
 
 from __future__ import annotations
 
-from typing import Any, Final, get_args
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -11,12 +15,46 @@ from quorate.app.admin.indexes import Search, count_matches, find_matches
 from quorate.app.values.json import from_json, parse_json
 from quorate.app.workflows.control import RunControl, workflows_of
 from quorate.app.workflows.journal import Status, WorkflowStatus, to_datetime
-from quorate.errors import InvalidArgument
+from quorate.errors import Indeterminate, InvalidArgument, QuorateError
 
-__all__ = ["STATUSES", "control_runs", "count_runs", "describe_status", "list_runs", "parse_signal", "to_document"]
+__all__ = [
+    "RESUMABLE", "STATUSES", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
+    "describe_status", "find_runs", "list_runs", "parse_signal", "resume_runs", "scan_runs", "to_document",
+]  # fmt: skip
 
 STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status != "stuck"))
 """Stuck runs come first, because they need an operator."""
+RESUMABLE: Final = ("stuck", "failed")
+PAGE_RUNS: Final = 500
+RESUMES_MAX: Final = 16
+"""How many requests to resume a run are under way at a time."""
+
+
+@dataclass(frozen=True)
+class RunFilter:
+    """Selects stuck or failed runs of one workflow. A run must meet all conditions. Raises InvalidArgument."""
+
+    workflow: str
+    status: str = "stuck"
+    reason: str = ""
+    """Text that the reason contains, in any case."""
+    line: str = ""
+    """The whole line, as a status shows it."""
+    since: datetime | None = None
+    before: datetime | None = None
+    """The run has started at or after ``since``, and before ``before``."""
+
+    def __post_init__(self) -> None:
+        if self.status not in RESUMABLE:
+            raise InvalidArgument(f"invalid status {self.status!r}: only stuck and failed runs can be resumed")
+
+
+class Resumption(msgspec.Struct, frozen=True):
+    """What a request to resume a run has done. If the ``outcome`` is "unknown", it may have taken effect."""
+
+    id: str
+    outcome: Literal["resumed", "refused", "unknown"]
+    error: str = ""
 
 
 def control_runs(admin: Admin) -> RunControl:
@@ -59,6 +97,11 @@ async def count_runs(admin: Admin, workflow: str, status: str | None = None) -> 
     return await count_matches(admin, _search(admin, workflow, status))
 
 
+async def count_by_status(admin: Admin, workflow: str, statuses: Sequence[str] = STATUSES) -> dict[str, int]:
+    """Return the number of runs of a workflow for each status."""
+    return {status: await count_runs(admin, workflow, status) for status in statuses}
+
+
 async def list_runs(
     admin: Admin, workflow: str, status: str | None, *, after: str | None = None, limit: int = 100,
     reverse: bool = False,
@@ -66,6 +109,53 @@ async def list_runs(
     """Return a page of runs by status and start time, and the ``after`` of the next page if there is one."""
     page = await find_matches(admin, _search(admin, workflow, status, reverse), after, limit)
     return [_status_of(workflow, match["key"], match["value"]) for match in page["matches"]], page["next"]
+
+
+async def scan_runs(
+    admin: Admin, workflow: str, status: str, since: datetime | None = None, before: datetime | None = None
+) -> AsyncIterator[WorkflowStatus]:
+    """Yield all runs with a status, oldest first. A run keeps its start time, so a scan passes it only once."""
+    first, end = (None if moment is None else repr(moment.timestamp()) for moment in (since, before))
+    search, after = replace(_search(admin, workflow, status), since=first, before=end), None
+    while True:
+        page = await find_matches(admin, search, after, PAGE_RUNS)
+        for match in page["matches"]:
+            yield _status_of(workflow, match["key"], match["value"])
+        if (after := page["next"]) is None:
+            return
+
+
+async def find_runs(admin: Admin, filter: RunFilter) -> list[WorkflowStatus]:
+    """Return all runs that match a filter, oldest first."""
+    runs, text = scan_runs(admin, filter.workflow, filter.status, filter.since, filter.before), filter.reason.casefold()
+    return [run async for run in runs if text in run.reason.casefold() and filter.line in ("", run.line)]
+
+
+async def resume_runs(
+    admin: Admin, workflow: str, ids: Sequence[str], *, from_step: int | None = None
+) -> list[Resumption]:
+    """Resume each run once, and return the outcomes in the order of ``ids``. A refusal does not stop the others.
+
+    The ids are fixed before the first request, so a run that soon fails again is not resumed a second time.
+    """
+    await admin.check_may_write()
+    control, pending = control_runs(admin), iter(dict.fromkeys(ids))
+    outcomes: dict[str, Resumption] = {}
+
+    async def resume_pending() -> None:
+        for id in pending:
+            outcomes[id] = await _resume(control, workflow, id, from_step)
+
+    await asyncio.gather(*(resume_pending() for _ in range(RESUMES_MAX)))
+    return [outcomes[id] for id in dict.fromkeys(ids)]
+
+
+async def _resume(control: RunControl, workflow: str, id: str, from_step: int | None) -> Resumption:
+    try:
+        await control.resume(workflow, id, from_step=from_step)
+    except QuorateError as error:
+        return Resumption(id, "unknown" if isinstance(error, Indeterminate) else "refused", str(error))
+    return Resumption(id, "resumed")
 
 
 def _status_of(workflow: str, id: str, record: dict[str, Any]) -> WorkflowStatus:
