@@ -26,9 +26,9 @@ def step(kind, state, started, ended, *failures):
 
 
 def test_long_wait_leaves_room_for_short_steps():
-    steps = [step("step", "completed", 2, 3, (0, 1)), step("signal", "waiting", 3, None)]
+    steps = [[step("step", "completed", 2, 3, (0, 1))], [step("signal", "waiting", 3, None)]]
     timeline = lay_out(steps, 0, 86400, is_linear=False)
-    (_, attempts), (_, (wait,)) = timeline.rows
+    attempts, (wait,) = timeline.rows
     assert [(bar.kind, bar.x) for bar in attempts] == [("pause", 11.11), ("failed", 0), ("completed", 22.22)]
     assert [(gap.x, gap.seconds) for gap in timeline.gaps] == [(wait.x, 86397)]
     assert (timeline.ticks[0], timeline.ticks[1], timeline.ticks[-1]) == (0, 2.25, 86400)
@@ -37,12 +37,12 @@ def test_long_wait_leaves_room_for_short_steps():
 
 @pytest.mark.parametrize(("started", "ended"), [(5, 5), (5, 4)], ids=["no time", "clocks differ"])
 def test_bar_is_visible_and_inside_the_axis(started, ended):
-    ((_, (bar,)),) = lay_out([step("step", "completed", started, ended)], 5, 5, is_linear=False).rows
+    ((bar,),) = lay_out([[step("step", "completed", started, ended)]], 5, 5, is_linear=False).rows
     assert 0 <= bar.x < bar.x + bar.width <= 100
 
 
 def test_pages_list_runs_and_show_their_values_as_text(url, start, monkeypatch):
-    monkeypatch.setattr(runs, "PAGE_STEPS", 2)
+    monkeypatch.setattr(runs, "PAGE_ROWS", 2)
     monkeypatch.setattr(runs, "OVERVIEW_RUNS", 1)
     start(MARKUP, MARKUP, f"sold out {MARKUP}")
     start("a", "one", "two", "three")

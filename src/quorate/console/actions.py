@@ -3,33 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorate.aio import Client
 from quorate.app.admin import operations
-from quorate.app.admin.runs import control_runs, parse_signal
-from quorate.app.admin.state import address_of
+from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, parse_signal, resume_runs
+from quorate.app.admin.state import Document, address_of
 from quorate.app.workflows.control import RunControl
 from quorate.console.apps import Apps
 from quorate.console.coordination import inside
 from quorate.console.display import link, text
+from quorate.console.folding import tally
 from quorate.console.query import Query
+from quorate.console.runs import has_compensated
 from quorate.errors import InvalidArgument
 
-__all__ = ["Action", "plan_action"]
+__all__ = ["Action", "BulkResult", "plan_action"]
+
+PREVIEW_ROWS: Final = 100
+"""A confirmation lists this many runs or steps, and counts all."""
 
 
 class Action(NamedTuple):
-    """An action that waits for its confirmation. ``back`` is the page that shows its effect."""
+    """An action that waits for its confirmation. ``back`` is the page that shows its effect.
+
+    An action with a ``preview`` depends on what the operator was shown, so it is kept until then, not planned again.
+    """
 
     title: str
     consequence: str
     back: str
     run: Callable[[], Awaitable[object]]
+    preview: Document | None = None
 
 
-def plan_action(client: Client, apps: Apps, query: Query) -> Action:
-    """Return the action that a link describes. Raises InvalidArgument."""
+class BulkResult(NamedTuple):
+    """What became of each run that an action was to resume."""
+
+    app: str
+    workflow: str
+    outcomes: list[Resumption]
+
+
+async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
+    """Return the action that a link describes. It changes nothing. Raises InvalidArgument, or the error of a read."""
     match query["action"]:
         case "drain":
             return Action(
@@ -63,6 +80,10 @@ def plan_action(client: Client, apps: Apps, query: Query) -> Action:
             )
         case "signal" | "cancel" | "resume" | "end":
             return _plan_for_run(apps, query)
+        case "resume_all":
+            return await _plan_resume_all(apps, query)
+        case "resume_from":
+            return await _plan_resume_from(apps, query)
         case "release":
             name, token = query.binary("name"), query.integer("grant")
             return Action(
@@ -104,10 +125,71 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
             consequence = "Canceled is raised in it, and its compensations run. A stuck run must also be resumed."
             return plan("Cancel", consequence, lambda runs: runs.cancel(workflow, id))
         case "resume":
-            consequence = "It is replayed with the present code. If the cause remains, it is soon stuck again."
+            consequence = (
+                "It is replayed with the present code, and the steps that made it fail get fresh attempts. If the "
+                "cause remains, it soon stops again."
+            )
             return plan("Resume", consequence, lambda runs: runs.resume(workflow, id))
     consequence = "None of its code runs again, and none of its steps is undone. It cannot be resumed."
     return plan("End", consequence, lambda runs: runs.end(workflow, id))
+
+
+async def _plan_resume_all(apps: Apps, query: Query) -> Action:
+    app, workflow, status = query["app"], query["workflow"], query["status"]
+    reason, line = query.get("reason", "").strip(), query.get("line", "").strip()
+    filter = RunFilter(workflow, status, reason, line, query.moment("since"), query.moment("before"))
+    runs = await find_runs((await apps.get(app)).admin, filter)
+    if not runs:
+        raise InvalidArgument(f"no {status} run of {workflow} matches, so there is nothing to resume: widen the filter")
+    ids = [run.id for run in runs]
+
+    async def resume() -> BulkResult:
+        return BulkResult(app, workflow, await resume_runs((await apps.get(app)).admin, workflow, ids))
+
+    return Action(
+        f"Resume {len(ids):,} {status} run{'s' * (len(ids) != 1)} of {workflow}",
+        "Each is replayed with the present code, and the steps that made it fail get fresh attempts. Runs that match "
+        "only later are left alone, and a failed run that has run a compensation is refused.",
+        link("runs", app=app, workflow=workflow, status=status),
+        resume,
+        {"filter": filter, "runs": runs[:PREVIEW_ROWS], "total": len(runs)},
+    )
+
+
+async def _plan_resume_from(apps: Apps, query: Query) -> Action:
+    app, workflow, id, position = query["app"], query["workflow"], query["id"], query.integer("step")
+    report = await control_runs((await apps.get(app)).admin).report(workflow, id)
+    run = f"the run {text(id.encode())} of {workflow}"
+    if report.status.status not in RESUMABLE:
+        raise InvalidArgument(f"{run} is {report.status.status}: only stuck and failed runs can be resumed")
+    last = max(report.status.steps, 1)
+    if not 1 <= position <= last:
+        raise InvalidArgument(f"invalid step {position} for {run}: expected 1 to {last}")
+    if position > 1 and has_compensated(report):
+        raise InvalidArgument(f"{run} has run a compensation: resume it from step 1")
+    repeated = [
+        step
+        for step in report.steps
+        if step.kind in ("step", "call") and not step.is_compensation and not 0 < step.position < position
+    ]
+
+    async def resume() -> None:
+        admin = (await apps.get(app)).admin
+        await admin.check_may_write()
+        control = control_runs(admin)
+        current = await control.report(workflow, id)
+        if (current.status.steps, current.repairs) != (report.status.steps, report.repairs):
+            raise InvalidArgument(f"{run} has changed since its steps were listed, so it was not resumed: look again")
+        await control.resume(workflow, id, from_step=position)
+
+    return Action(
+        f"Resume {run} from step {position}",
+        "It forgets its outcomes from that step on, and nothing is undone. Signals that it has read since become "
+        "unread, and children that it has started keep their results.",
+        link("runs", app=app, workflow=workflow, id=id),
+        resume,
+        {"steps": repeated[:PREVIEW_ROWS], "total": len(repeated), "tallies": tally(repeated), "position": position},
+    )
 
 
 async def _drain(apps: Apps, query: Query, *, undo: bool) -> None:

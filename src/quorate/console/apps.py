@@ -15,20 +15,24 @@ from typing import Final, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.admin.connection import Admin, open_admin
+from quorate.app.admin.connection import Admin, app_names, open_admin
 from quorate.app.admin.indexes import Search, find_matches, list_indexes
 from quorate.app.admin.readers import open_reader
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
+from quorate.app.health.status import STATUSES
 from quorate.app.jobs import Record
 from quorate.app.placement.history import History
 from quorate.app.state.store import Address
+from quorate.app.stats.problems import KEPT_MAX
 from quorate.app.values.json import key_of
 from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.console.query import Query
-from quorate.errors import InvalidArgument, NotHappened
+from quorate.console.readings import Reading
+from quorate.console.runs import RunPages
+from quorate.errors import AccessDenied, InvalidArgument, NotHappened
 
-__all__ = ["AppView", "Apps"]
+__all__ = ["AppView", "Apps", "group_failures"]
 
 PAGE_ROWS: Final = 20
 COLORS: Final = 10
@@ -37,6 +41,10 @@ CELLS_MAX: Final = 1024
 RETIRED_JOBS_MAX: Final = 200
 REPORT_SECONDS: Final = 1.5
 EVENTS_SHOWN: Final = 8
+VERDICT_SECONDS: Final = 1.0
+"""How long the first page waits for the health of an app."""
+RECENT_SECONDS: Final = 10.0
+"""How long the first page repeats a verdict other than "healthy" while it waits for the next one."""
 
 
 @final
@@ -47,6 +55,8 @@ class Apps:
         self._client = client
         self._views: dict[str, tuple[AppView, contextlib.AsyncExitStack]] = {}
         self._opening = asyncio.Lock()
+        self._names = Reading[list[str]]()
+        self._verdicts: dict[str, Reading[Document]] = {}
 
     async def get(self, name: str) -> AppView:
         """Return an app. Raises if the cluster does not answer, so its watched table is never taken for current."""
@@ -59,21 +69,59 @@ class Apps:
             if name not in self._views:
                 stack = contextlib.AsyncExitStack()
                 admin = await stack.enter_async_context(open_admin(self._client, name))
-                self._views[name] = AppView(admin), stack
+                view = AppView(admin)
+                stack.push_async_callback(view.runs.aclose)
+                self._views[name] = view, stack
             return self._views[name][0]
+
+    async def verdicts(self) -> list[Document] | str:
+        """Return the health of all apps with the worst first, or why the apps are not known."""
+        self._names.refresh(lambda: app_names(self._client), rest=0)
+        if not await self._names.wait(VERDICT_SECONDS):
+            return "the cluster has not listed them yet"
+        names = self._names.value
+        if isinstance(self._names.error, AccessDenied):  # a grant may cover one app alone
+            names = sorted(self._views) or None
+        if names is None:
+            return str(self._names.error)
+        self._verdicts = {name: self._verdicts.get(name) or Reading() for name in names}
+        verdicts = await asyncio.gather(*(self._verdict(*item) for item in self._verdicts.items()))
+        return sorted(verdicts, key=lambda verdict: STATUSES.index(verdict["status"]))
+
+    async def _verdict(self, name: str, reading: Reading[Document]) -> Document:
+        """Only a read that ends during this request can say "healthy". Recent bad news needs no wait."""
+
+        async def read() -> Document:
+            health: Document = (await read_health((await self.get(name)).admin, REPORT_SECONDS))["health"]
+            return health
+
+        def has_bad_news() -> bool:
+            return reading.age < RECENT_SECONDS and (reading.value is None or reading.value["status"] != "healthy")
+
+        reading.refresh(read, rest=0)
+        if not (has_bad_news() or await reading.wait(VERDICT_SECONDS)):
+            return {"name": name, "status": "unknown", "reasons": [{"text": "its workers have not answered yet"}]}
+        return {"name": name} | (reading.value or {"status": "unknown", "reasons": [{"text": str(reading.error)}]})
+
+    def forget_runs(self) -> None:
+        """Drop the counts and reports of runs, which an action may have changed."""
+        for view, _ in self._views.values():
+            view.runs.forget()
 
     async def aclose(self) -> None:
         """Close all connections."""
+        await asyncio.gather(self._names.aclose(), *(reading.aclose() for reading in self._verdicts.values()))
         for _, stack in self._views.values():
             await stack.aclose()
 
 
 @final
 class AppView:
-    """The three pages of one app."""
+    """The pages of one app."""
 
     def __init__(self, admin: Admin) -> None:
         self.admin: Final = admin
+        self.runs: Final = RunPages(admin)
         self._history = History(admin.watcher)
         self._colors: dict[str, int] = {}
         self._traffic: deque[tuple[float, Document]] = deque(maxlen=HISTORY_SECONDS)
@@ -107,7 +155,10 @@ class AppView:
             component["cells"] = slots[:: math.ceil(len(slots) / CELLS_MAX) or 1]
             component["shares"] = Counter(slot["owner"] or "no owner" for slot in slots)
         charts = {name: chart((at, total[name]) for at, total in self._traffic) for name in ("calls", "p99", "errors")}
-        return {"status": status, "traffic": traffic, "charts": charts, "colors": self._assign_colors()}
+        return {
+            "status": status, "failures": group_failures(status["failing"]), "traffic": traffic, "charts": charts,
+            "colors": self._assign_colors(),
+        }  # fmt: skip
 
     async def component(self, query: Query) -> Document:
         """Return a page of keys, and either the details of one key or the reminders and messages of all."""
@@ -175,6 +226,31 @@ class AppView:
                 )
         chosen = [job for job in jobs if job["name"] == query.get("job")] or jobs
         return {"jobs": jobs, "chosen": next(iter(chosen), None)}
+
+
+def group_failures(failing: list[Document]) -> list[Document]:
+    """Return a row for each error, with the most widespread first.
+
+    A worker reports only its latest failures of a component. If it may have left some out, the row ``is_partial``.
+    """
+    reported = Counter((row["worker"], row["component"]) for row in failing)
+    by_error: dict[str, list[Document]] = {}
+    for row in failing:
+        by_error.setdefault(row["error"], []).append(row)
+    groups: list[Document] = [
+        {
+            "error": error,
+            "subjects": list({row["subject"]: row for row in rows}.values()),
+            "actions": sorted({row["action"] for row in rows}),
+            "workers": sorted({row["worker"] for row in rows}),
+            "failures": sum(row["failures"] for row in rows),
+            "failed_at": max(row["failed_at"] for row in rows),
+            "retry_at": min(filter(None, (row["retry_at"] for row in rows)), default=None),
+            "is_partial": any(reported[row["worker"], row["component"]] >= KEPT_MAX for row in rows),
+        }
+        for error, rows in by_error.items()
+    ]
+    return sorted(groups, key=lambda group: -len(group["subjects"]))
 
 
 def _parts(query: Query) -> list[str]:

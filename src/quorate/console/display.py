@@ -18,6 +18,7 @@ HISTORY_SECONDS: Final = 300
 GAP_SECONDS: Final = 10.0
 """A line is interrupted where samples are further apart."""
 JSON_CHARACTERS_MAX: Final = 20_000
+ARGUMENT_CHARACTERS_MAX: Final = 60
 
 
 def number(value: float) -> str:
@@ -63,11 +64,24 @@ def text(data: bytes) -> str:
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in decoded)
 
 
-def as_json(value: Any, indent: int | None = None) -> str:
+def as_json(value: Any, indent: int | None = None, length: int = JSON_CHARACTERS_MAX) -> str:
     """Format a stored value, and shorten a long one."""
     result = json.dumps(value, ensure_ascii=False, indent=indent)
-    excess = len(result) - JSON_CHARACTERS_MAX
-    return result if excess <= 0 else f"{result[:JSON_CHARACTERS_MAX]}… ({excess:,} more characters)"
+    excess = len(result) - length
+    return result if excess <= 0 else f"{result[:length]}… ({excess:,} more characters)"
+
+
+def as_arguments(arguments: Any) -> str:
+    """Format the arguments of a step for its row.
+
+    >>> as_arguments(["tea", 2]), as_arguments([]), as_arguments(None), len(as_arguments(["x" * 500]))
+    ('"tea", 2', '', '', 60)
+    """
+    if arguments is None:
+        return ""
+    result = json.dumps(arguments, ensure_ascii=False)
+    result = result[1:-1] if isinstance(arguments, (list, tuple)) else result
+    return result if len(result) <= ARGUMENT_CHARACTERS_MAX else f"{result[: ARGUMENT_CHARACTERS_MAX - 1]}…"
 
 
 def link(page: str, /, **query: object) -> str:
@@ -113,5 +127,6 @@ def chart(samples: Iterable[tuple[float, float]]) -> Chart:
 
 
 FILTERS: Final[dict[str, Callable[..., object]]] = {
-    function.__name__: function for function in (as_json, duration, key_of, number, relative, size, text, timestamp)
+    function.__name__: function
+    for function in (as_arguments, as_json, duration, key_of, number, relative, size, text, timestamp)
 }

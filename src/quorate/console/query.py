@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
+
 from quorate.errors import InvalidArgument
 
 __all__ = ["Query"]
@@ -26,3 +28,13 @@ class Query(dict[str, str]):
         if not self[name].isdecimal() or len(self[name]) > 20:
             raise InvalidArgument(f"invalid {name} {self[name]!r} in this link: expected a number")
         return int(self[name])
+
+    def moment(self, name: str) -> datetime | None:
+        """Return an optional parameter that is a time. Without a zone, it is in UTC."""
+        if not self.get(name):
+            return None
+        try:
+            moment = datetime.fromisoformat(self[name])
+        except ValueError:
+            raise InvalidArgument(f"invalid {name} {self[name]!r}: expected a time such as 2030-01-31T12:00") from None
+        return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)

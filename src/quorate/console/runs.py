@@ -1,53 +1,133 @@
-"""What the page of runs shows. It counts nothing, because a count reads a row for each run, and the page is live."""
+"""What the pages of runs show. A count reads a row for each run and a report one for each step, so both are paced."""
 
 from __future__ import annotations
 
 import asyncio
+import bisect
 import time
-from typing import Final
+from typing import Final, final
 
 from quorate.app.admin.connection import Admin
-from quorate.app.admin.runs import STATUSES, control_runs, list_runs
+from quorate.app.admin.runs import RESUMABLE, STATUSES, control_runs, count_by_status, list_runs
 from quorate.app.admin.state import Document
-from quorate.app.workflows.control import workflows_of
+from quorate.app.workflows.control import RepairReport, RunReport, workflows_of
+from quorate.console.folding import Row, fold, is_troubled, place_repairs, unfolded
 from quorate.console.query import Query
+from quorate.console.readings import Readings
 from quorate.console.timeline import lay_out
 from quorate.errors import InvalidArgument
 
-__all__ = ["read_runs"]
+__all__ = ["RunPages", "has_compensated", "show_run"]
 
 PAGE_RUNS: Final = 50
 OVERVIEW_RUNS: Final = 8
-PAGE_STEPS: Final = 100
+PAGE_ROWS: Final = 50
+COUNT_SECONDS: Final = 0.5
+"""How long a page waits for the counts. It then shows the previous ones, with their age."""
+REST: Final = 10
+"""A count or report is reused for this many times as long as it took to read."""
+ENDED_REST: Final = 1000
+"""The same for the report of a run that has ended. It cannot change while its status stays."""
+COUNTS_KEPT: Final = 32
+REPORTS_KEPT: Final = 4
 
 
-async def read_runs(admin: Admin, query: Query) -> Document:
-    """Return one run, a page of the runs with one status, or the newest runs of each status."""
-    workflows = workflows_of(admin.table)
-    workflow = query.get("workflow") or next(iter(workflows), None)
-    content: Document = {"workflows": workflows, "workflow": workflow, "statuses": STATUSES, "refusal": None}
-    if workflow is None:
-        return content
-    if query.get("id"):
-        try:
-            return content | await _read_run(admin, workflow, query)
-        except InvalidArgument as error:  # the form stays, so that the id can be corrected
-            content["refusal"] = str(error)
-    if status := query.get("status"):
-        page = await list_runs(admin, workflow, status, after=query.get("after"), limit=PAGE_RUNS, reverse=True)
-        return content | {"pages": {status: page}}
-    reads = (list_runs(admin, workflow, status, limit=OVERVIEW_RUNS, reverse=True) for status in STATUSES)
-    return content | {"pages": dict(zip(STATUSES, await asyncio.gather(*reads), strict=True))}
+@final
+class RunPages:
+    """The runs of one app."""
+
+    def __init__(self, admin: Admin) -> None:
+        self._admin: Final = admin
+        self._counts: Final = Readings[dict[str, int]](COUNTS_KEPT)
+        self._reports: Final = Readings[RunReport](REPORTS_KEPT)
+
+    def forget(self) -> None:
+        """Read everything again for the next page, so that it shows the effect of an action."""
+        self._counts.clear()
+        self._reports.clear()
+
+    async def aclose(self) -> None:
+        """End the reads that are under way."""
+        await self._counts.aclose()
+        await self._reports.aclose()
+
+    async def read(self, query: Query) -> Document:
+        """Return one run, a page of the runs with one status, or the newest runs of each status."""
+        admin, workflows = self._admin, workflows_of(self._admin.table)
+        workflow = query.get("workflow") or next(iter(workflows), None)
+        content: Document = {
+            "workflows": workflows, "workflow": workflow, "statuses": STATUSES, "resumable": RESUMABLE, "refusal": None,
+        }  # fmt: skip
+        if workflow is None:
+            return content
+        if query.get("id"):
+            try:
+                return content | show_run(await self._report(workflow, query["id"]), query)
+            except InvalidArgument as error:  # the form stays, so that the id can be corrected
+                content["refusal"] = str(error)
+        if status := query.get("status"):
+            page = await list_runs(admin, workflow, status, after=query.get("after"), limit=PAGE_RUNS, reverse=True)
+            pages = {status: page}
+        else:
+            reads = (list_runs(admin, workflow, status, limit=OVERVIEW_RUNS, reverse=True) for status in STATUSES)
+            pages = dict(zip(STATUSES, await asyncio.gather(*reads), strict=True))
+        counts = self._counts[workflow]
+        counts.refresh(lambda: count_by_status(admin, workflow), rest=REST)
+        await counts.wait(COUNT_SECONDS)
+        return content | {"pages": pages, "counts": counts.value, "counts_age": counts.age, "count_error": counts.error}
+
+    async def _report(self, workflow: str, id: str) -> RunReport:
+        control = control_runs(self._admin)
+        run = await control.status(workflow, id)
+        reading = self._reports[workflow, id, run.status, run.started, run.ended]
+        reading.refresh(lambda: control.report(workflow, id), rest=REST if run.ended is None else ENDED_REST)
+        await reading.wait(None)
+        if reading.error is not None:
+            raise reading.error
+        assert reading.value is not None, "the read has ended without an error"
+        return reading.value
 
 
-async def _read_run(admin: Admin, workflow: str, query: Query) -> Document:
-    report = await control_runs(admin).report(workflow, query["id"])
-    run, total = report.status, len(report.steps)
-    end = min(query.integer("to"), total) if "to" in query else total  # the latest steps say what a run does now
-    start = max(end - PAGE_STEPS, 0)
+def has_compensated(report: RunReport) -> bool:
+    """Return whether a compensation has begun, after which a run can only be repeated from its first step."""
+    return any(step.is_compensation for step in report.steps)
+
+
+def show_run(report: RunReport, query: Query) -> Document:
+    """Return a page of a run's timeline: folded, with ``show=all`` unfolded, or with ``show=trouble`` filtered."""
+    run, steps, repairs = report.status, report.steps, place_repairs(report.steps, report.repairs)
+    troubled = [Row(number, (step,)) for number, step in enumerate(steps, 1) if is_troubled(step)]
+    folded = fold(steps, repairs)
+    match query.get("show"):
+        case "trouble":
+            rows = troubled
+        case "all":
+            rows = unfolded(steps)
+        case _:
+            rows = folded
+    start, end = _page_of(rows, query)
+    shown = rows[start:end]
+    troubled_here = sum(is_troubled(row.steps[0]) for row in shown)
+    # The filter leaves out steps, so each note goes before the next row that is shown, or after the last of all.
+    notes: dict[int, list[RepairReport]] = {}
+    for number, placed in sorted(repairs.items()):
+        index = bisect.bisect_left(rows, number, key=lambda row: row.first)
+        if start <= index < end or index == end == len(rows):
+            notes.setdefault(index - start, []).extend(placed)
     now = time.time() if run.ended is None else run.ended.timestamp()
-    timeline = lay_out(report.steps[start:end], run.started.timestamp(), now, is_linear="linear" in query)
+    timeline = lay_out([row.steps for row in shown], run.started.timestamp(), now, is_linear="linear" in query)
     return {
-        "report": report, "timeline": timeline, "now": now, "first": start, "last": end,
-        "later": end + PAGE_STEPS if end + PAGE_STEPS < total else None,
+        "report": report, "rows": shown, "timeline": timeline, "notes": notes, "now": now,
+        "troubled": len(troubled), "troubled_elsewhere": len(troubled) - troubled_here,
+        "has_folds": len(folded) < len(steps), "has_compensated": has_compensated(report),
+        "earlier": rows[start - 1].last if start else None, "later": rows[end].first if end < len(rows) else None,
     }  # fmt: skip
+
+
+def _page_of(rows: list[Row], query: Query) -> tuple[int, int]:
+    """Return the range of rows between the steps ``from`` and ``to``. The latest ones say what a run does now."""
+    end = bisect.bisect_right(rows, query.integer("to"), key=lambda row: row.first) if "to" in query else len(rows)
+    if "from" not in query:
+        return max(end - PAGE_ROWS, 0), end
+    start = min(bisect.bisect_left(rows, query.integer("from"), key=lambda row: row.last), end)
+    return start, min(start + PAGE_ROWS, end)

@@ -24,15 +24,15 @@ from quorate.aio import Client
 from quorate.app.admin.connection import app_names
 from quorate.app.admin.runs import describe_status
 from quorate.app.admin.state import Document
-from quorate.console.actions import plan_action
+from quorate.console.actions import Action, BulkResult, plan_action
 from quorate.console.apps import Apps
 from quorate.console.cluster import Monitor, Survey
 from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
 from quorate.console.display import FILTERS, link, text
+from quorate.console.folding import is_troubled, tally
 from quorate.console.guard import Guard
 from quorate.console.query import Query
-from quorate.console.runs import read_runs
 from quorate.errors import AccessDenied, InvalidArgument, NoQuorum, QuorateError
 
 __all__ = ["open_server"]
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 PAGES: Final = ("app", "component", "runs", "jobs", "coordination")
 REMEMBERED_MAX: Final = 32
-"""How many good copies of pages are kept, and how many notices of actions."""
+"""How many good copies of pages are kept, and how many previews, notices and results of actions."""
 
 _HERE: Final = Path(__file__).parent
 _log = logging.getLogger("quorate.console")
@@ -81,11 +81,14 @@ class Console:
         self._allow_actions = allow_actions
         self._copies: dict[str, Document] = {}
         self._notices: dict[str, str] = {}
+        self._previewed: dict[str, Action] = {}
+        self._results: dict[str, tuple[Action, BulkResult]] = {}
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=jinja2.StrictUndefined,
             trim_blocks=True, lstrip_blocks=True, auto_reload=False,
         )  # fmt: skip
-        self._templates.filters.update(FILTERS, describe_status=describe_status, printable=_printable)
+        self._templates.filters.update(FILTERS, describe_status=describe_status, printable=_printable, tally=tally)
+        self._templates.tests.update(troubled=is_troubled)
 
     def application(self) -> Starlette:
         """Return the ASGI application, which still needs its guard."""
@@ -94,6 +97,7 @@ class Console:
                 Route("/", self._cluster),
                 *(Route(f"/{page}", functools.partial(self._page, page)) for page in PAGES),
                 Route("/action", self._action, methods=["GET", "POST"]),
+                Route("/result", self._result),
                 Mount("/static", StaticFiles(directory=_HERE / "static")),
             ]
         )
@@ -113,10 +117,14 @@ class Console:
         return self._render("error", page, query, code, error=str(error), **content)
 
     async def _cluster(self, request: Request) -> Response:
-        is_confirmed = self._monitor.outage is not None or await self._monitor.confirm()
-        return self._render(
-            "cluster", "", Query(request.query_params), is_confirmed=is_confirmed, **self._monitor.page()
-        )
+        verdicts: list[Document] | str = []
+        is_confirmed = True
+        if self._monitor.outage is None:
+            is_confirmed, verdicts = await asyncio.gather(self._monitor.confirm(), self._apps.verdicts())
+        if self._monitor.outage is not None:  # also if that read has only just found it
+            verdicts = "the cluster does not answer"
+        content = self._monitor.page() | {"is_confirmed": is_confirmed, "verdicts": verdicts}
+        return self._render("cluster", "", Query(request.query_params), **content)
 
     async def _page(self, page: str, request: Request) -> Response:
         query = Query(request.query_params)
@@ -146,7 +154,7 @@ class Console:
             return None
         view = await self._apps.get(name)
         if page == "runs":
-            return {"app": name, "apps": names, **await read_runs(view.admin, query)}
+            return {"app": name, "apps": names, **await view.runs.read(query)}
         reading = view.overview() if page == "app" else view.jobs(query) if page == "jobs" else view.component(query)
         return {"app": name, "apps": names, **await reading}
 
@@ -155,20 +163,47 @@ class Console:
         try:
             if not self._allow_actions:
                 raise AccessDenied("this console is read-only: start it with `quorate console --allow-actions`")
-            action = plan_action(self._client, self._apps, query)
+            action = await self._plan(query, is_confirmed=request.method == "POST")
         except QuorateError as error:
             return self._render_error("action", query, error)
+        id = secrets.token_hex(8)
         if request.method != "POST":
-            return self._render("confirm", "action", query, action=action)
+            if action.preview is not None:
+                _remember(self._previewed, id, action)
+            return self._render("confirm", "action", query, action=action, preview_id=id)
         _log.warning("confirmed: %r", action.title)
         try:
-            await action.run()
+            result = await action.run()
         except QuorateError as error:
             _log.warning("failed: %r: %r", action.title, str(error))
             return self._render_error("action", query, error, back=action.back)
+        finally:
+            self._apps.forget_runs()
         _log.warning("done: %r", action.title)
-        _remember(self._notices, id := secrets.token_hex(4), action.title)
+        if isinstance(result, BulkResult):
+            for run in result.outcomes:
+                _log.warning("%s: the run %r%s", run.outcome, run.id, run.error and f": {run.error!r}")
+            _remember(self._results, id, (action, result))
+            return RedirectResponse(link("result", app=result.app, id=id), 303)
+        _remember(self._notices, id, action.title)
         return RedirectResponse(f"{action.back}{'&' if '?' in action.back else '?'}done={id}", 303)
+
+    async def _plan(self, query: Query, *, is_confirmed: bool) -> Action:
+        """Return the action of a request. One with a preview runs as it was shown, and only once."""
+        if is_confirmed and (action := self._previewed.pop(query.get("preview", ""), None)) is not None:
+            return action
+        if not (is_confirmed and "preview" in query):
+            action = await plan_action(self._client, self._apps, query)
+            if not is_confirmed or action.preview is None:
+                return action
+        raise InvalidArgument("this confirmation was already used or is too old: open the action again")
+
+    async def _result(self, request: Request) -> Response:
+        query = Query(request.query_params)
+        if query.get("id") not in self._results:
+            return self._render_error("result", query, InvalidArgument("this result is no longer kept: see the log"))
+        action, result = self._results[query["id"]]
+        return self._render("result", "result", query, action=action, result=result)
 
 
 def _printable(value: str) -> str:

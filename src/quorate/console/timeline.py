@@ -24,7 +24,7 @@ WAITS: Final = ("sleep", "signal", "child")
 
 
 class Bar(NamedTuple):
-    """An attempt, a pause between attempts, a wait, or a stretch that the axis shortens."""
+    """An attempt, a pause between attempts, a wait, a folded loop, or a stretch that the axis shortens."""
 
     kind: str
     x: float
@@ -33,9 +33,9 @@ class Bar(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """The steps with their bars, the shortened stretches, and the seconds since the run's start at each tick."""
+    """The bars of each row, the shortened stretches, and the seconds since the run's start at each tick."""
 
-    rows: list[tuple[StepReport, list[Bar]]]
+    rows: list[list[Bar]]
     gaps: list[Bar]
     ticks: list[float]
 
@@ -82,11 +82,21 @@ def _spans(step: StepReport, now: float) -> Iterator[tuple[str, float, float]]:
     yield from attempts
 
 
-def lay_out(steps: Sequence[StepReport], origin: float, now: float, *, is_linear: bool) -> Timeline:
+def _spans_of_row(steps: Sequence[StepReport], now: float) -> list[tuple[str, float, float]]:
+    if len(steps) == 1:
+        return list(_spans(steps[0], now))
+    ends = [step.ended for step in steps if step.ended is not None]
+    start = min(step.started for step in steps).timestamp()
+    return [
+        ("loop completed", start, max(ends).timestamp()) if len(ends) == len(steps) else ("loop running", start, now)
+    ]
+
+
+def lay_out(rows: Sequence[Sequence[StepReport]], origin: float, now: float, *, is_linear: bool) -> Timeline:
     """Return the timeline of a run that started at ``origin``. Open steps reach until ``now``."""
-    spans = [list(_spans(step, now)) for step in steps]
+    spans = [_spans_of_row(steps, now) for steps in rows]
     if not spans:
         return Timeline([], [], [])
     axis = _Axis((time for row in spans for _, start, end in row for time in (start, end)), is_linear)
-    rows = [(step, [axis.bar(*span) for span in row]) for step, row in zip(steps, spans, strict=True)]
-    return Timeline(rows, axis.gaps, [max(axis.time_at(tick) - origin, 0.0) for tick in TICKS])
+    bars = [[axis.bar(*span) for span in row] for row in spans]
+    return Timeline(bars, axis.gaps, [max(axis.time_at(tick) - origin, 0.0) for tick in TICKS])
