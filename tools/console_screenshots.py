@@ -3,6 +3,7 @@
     python tools/console_screenshots.py                  # docs/images/console.png
     python tools/console_screenshots.py --all DIRECTORY  # also every page: light, dark, and on a phone
     python tools/console_screenshots.py --trouble DIRECTORY  # only the app page: with a backlog, and its database down
+    python tools/console_screenshots.py --runs DIRECTORY  # only docs/images/timeline.png, and the pages of runs
 
 It needs playwright, chromium on the PATH, and PostgreSQL for --trouble.
 """
@@ -20,7 +21,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
@@ -98,6 +99,46 @@ async def sync_prices() -> None:
     """Stand for a frequent job."""
 
 
+library = q.App("library")
+broken = {"layout"}
+
+
+@library.workflow(slots=4)
+class Import(q.Workflow[int, int]):
+    """A long loop with some trouble in it."""
+
+    approved = q.Signal(str)
+
+    async def run(self, pages: int) -> int:
+        """Import a book."""
+        await self.announce("started", pages)
+        for page in range(1, pages + 1):
+            if page == 801 and "layout" in broken:
+                raise ValueError("unknown layout 'two columns'")
+            await self.store(page, await self.scan(f"page-{page:04}.png"))
+        if pages == 0:
+            raise ValueError("the book has no pages")
+        await self.announce("scanned", pages)
+        await self.approved.wait(timeout=timedelta(days=2))
+        return pages
+
+    @q.step
+    async def announce(self, state: str, pages: int) -> None:
+        """Stand for a mail."""
+
+    @q.step(retry=q.Retry(attempts=3, pause=0.2))
+    async def scan(self, image: str) -> str:
+        """Fail once for one page."""
+        if image == "page-0412.png" and image not in broken:
+            broken.add(image)
+            raise ConnectionError("the scanner answered 503 Service Unavailable")
+        return "en"
+
+    @q.step
+    async def store(self, page: int, language: str) -> None:
+        """Stand for a write."""
+
+
 async def shop() -> None:
     """Call the carts at a rate that rises and falls."""
     while True:
@@ -119,6 +160,19 @@ async def coordinate(client: aio.Client) -> None:
         client.lock("migrations"),
     ):
         await asyncio.create_task(client.lock("migrations").acquire(timeout=600))
+
+
+@contextlib.asynccontextmanager
+async def open_page(link: str) -> AsyncIterator[Any]:
+    """Yield a browser page that has opened the console."""
+    from playwright.async_api import async_playwright
+
+    async with async_playwright() as playwright:
+        options = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
+        browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"), args=options)
+        page = await browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
+        await page.goto(link)
+        yield page
 
 
 async def photograph_looks(page: Any, directory: Path, name: str) -> None:
@@ -146,19 +200,45 @@ async def photograph_trouble(page: Any, directory: Path, database: PostgresServe
         call.cancel()
 
 
+async def photograph_runs(url: str, link: str, directory: Path) -> None:
+    """Let runs get stuck, repair them, and take pictures on the way."""
+    async with open_page(link) as page:
+        base = page.url
+        async with library.run(url, name="import-1"):
+            for id, pages in ("moby-dick", 1000), ("leaflet", 2), ("blank-1", 0), ("blank-2", 0):
+                await Import.at(id, timeout=60).start(pages)
+            await page.goto(base + "runs?status=stuck")
+            await page.wait_for_selector("#runs-stuck :text('moby-dick')", timeout=120_000)
+            await photograph_looks(page, directory, "runs")
+            await page.goto(base + "runs?id=moby-dick")
+            await photograph_looks(page, directory, "stuck")
+            await page.click("text=Resume from step 1")
+            await photograph_looks(page, directory, "resume-from")
+            await page.goto(base + "runs?status=stuck")
+            await page.click("text=Resume all that match")
+            await photograph_looks(page, directory, "resume-all")
+            broken.remove("layout")
+            await page.click("text=Confirm")
+            await photograph_looks(page, directory, "result")
+            await page.goto(base + "runs?id=moby-dick")
+            await page.wait_for_selector("#timeline :text('times out')", timeout=120_000)
+            await page.click("#loop-2 summary")
+            await page.mouse.move(0, 0)
+            await page.emulate_media(color_scheme="light")
+            await page.set_viewport_size({"width": 1200, "height": 720})
+            await page.screenshot(path=TOOLS.parent / "docs/images/timeline.png", full_page=True, scale="css")
+            await photograph_looks(page, directory, "timeline")
+        await page.goto(base)
+        await page.wait_for_selector("#apps .badge:text('unavailable')")
+        await photograph_looks(page, directory, "unavailable")
+
+
 async def photograph(
     url: str, link: str, seconds: float, directory: Path | None, trouble: Callable[[Any], Awaitable[None]] | None
 ) -> None:
     """Load the shop, and take the pictures."""
-    from playwright.async_api import async_playwright
-
-    async with aio.connect(url) as client, app.connect(client), async_playwright() as playwright:
-        browser = await playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--disable-gpu", "--disable-quic"]
-        )
-        page = await browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
+    async with aio.connect(url) as client, app.connect(client), open_page(link) as page:
         tasks = [asyncio.create_task(shop()) for _ in range(10)]
-        await page.goto(link)
         base = page.url
         await page.goto(base + "app")
         if trouble is not None:
@@ -183,6 +263,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--all", type=Path, metavar="DIRECTORY")
     parser.add_argument("--trouble", type=Path, metavar="DIRECTORY")
+    parser.add_argument("--runs", type=Path, metavar="DIRECTORY")
     parser.add_argument("--seconds", type=float, default=58, help="how long the charts fill")
     options = parser.parse_args()
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
@@ -193,6 +274,12 @@ def main() -> None:
             stack.callback(process.kill)
             return process
 
+        output = start("console", "--allow-actions", "--listen=0", "--json").stdout
+        assert output is not None, "it is a pipe"
+        link = json.loads(output.readline())["url"]
+        if options.runs:
+            asyncio.run(photograph_runs(cluster.url, link, options.runs))
+            return
         database = stack.enter_context(PostgresServer()) if options.trouble else None
         store = "cluster" if database is None else database.store_url("shop")
         workers = [
@@ -211,9 +298,6 @@ def main() -> None:
             trouble = functools.partial(
                 photograph_trouble, directory=options.trouble, database=database, kill=workers[-1].kill
             )
-        output = start("console", "--allow-actions", "--json").stdout
-        assert output is not None, "it is a pipe"
-        link = json.loads(output.readline())["url"]
         asyncio.run(photograph(cluster.url, link, options.seconds, options.all, trouble))
 
 

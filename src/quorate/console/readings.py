@@ -69,7 +69,8 @@ class Readings(Generic[T]):
         self._readings: dict[Hashable, Reading[T]] = {}
 
     def __getitem__(self, key: Hashable) -> Reading[T]:
-        reading = self._readings[key] = self._readings.pop(key, None) or Reading()
+        reading = self._readings.pop(key) if key in self._readings else Reading[T]()
+        self._readings[key] = reading
         if len(self._readings) > self._size:
             del self._readings[next(iter(self._readings))]
         return reading

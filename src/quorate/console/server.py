@@ -123,7 +123,7 @@ class Console:
             is_confirmed, verdicts = await asyncio.gather(self._monitor.confirm(), self._apps.verdicts())
         if self._monitor.outage is not None:  # also if that read has only just found it
             verdicts = "the cluster does not answer"
-        content = self._monitor.page() | {"is_confirmed": is_confirmed, "verdicts": verdicts}
+        content: Document = self._monitor.page() | {"is_confirmed": is_confirmed, "verdicts": verdicts}
         return self._render("cluster", "", Query(request.query_params), **content)
 
     async def _page(self, page: str, request: Request) -> Response:
