@@ -138,6 +138,12 @@ groups:
         annotations:
           summary: "A run of {{ $labels.component }} is stuck. See `quorate app runs list {{ $labels.app }}`."
 
+      - alert: QuorateRunWouldBeStuck
+        expr: sum by (app, component, line) (quorate_app_runs_would_be_stuck) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Runs of {{ $labels.component }} will be stuck at {{ $labels.line }}. Roll back, or deploy a fix."
+
       - alert: QuorateWorkerUnhealthy
         expr: |
           quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy"}

@@ -215,6 +215,32 @@ async def test_stuck_run_raises_an_alert_also_in_a_worker_without_the_workflow(p
 
 @needs_promtool
 @in_event_loop
+async def test_deployment_that_would_leave_a_run_stuck_raises_an_alert(patient):
+    def build(version, beds):
+        app = q.App("clinic", version=version)
+
+        @app.workflow(slots=1)
+        class Referral(q.Workflow[int, None]):
+            async def run(self, days: int) -> None:
+                await self.sleep(days * 86_400 / beds)
+
+        return app, Referral
+
+    (first, referral), (second, _) = build("1", 1), build("2", 0)
+    second.enable_metrics(patient.registry)
+    async with quorate.aio.local() as client:
+        async with first.run(client):
+            await referral.at("a", timeout=60).start(1)
+            while not (await referral.at("a", timeout=60).status()).waits:
+                await asyncio.sleep(0.01)
+        before = [patient.scrape()]
+        async with second.run(client):
+            after = await scrape_with(patient, "runs_would_be_stuck", component="Referral")
+    check_alerts(WORKERS, before, after, "QuorateRunWouldBeStuck")
+
+
+@needs_promtool
+@in_event_loop
 async def test_key_that_reports_trouble_raises_an_alert(patient, monkeypatch):
     monkeypatch.setattr("quorate.app.health.checks.PAUSE_SECONDS", 0.05)
     async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):

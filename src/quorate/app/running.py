@@ -65,6 +65,7 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
+from quorate.app.workflows.deployment import DeploymentCheck
 from quorate.app.workflows.engine import Engine, programs_of
 from quorate.app.workflows.stuck import count_stuck_runs
 from quorate.errors import ConfigError
@@ -128,6 +129,8 @@ class Running:
         self.membership: Membership | None = None
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
+        self.deployment: DeploymentCheck | None = None
+        """Checks the waiting runs against this code; None if the app has no workflow or no version."""
         self.scheduler: JobScheduler | None = None
         """Wakes the jobs of this worker; None if the app has none."""
 
@@ -233,6 +236,9 @@ class Running:
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
+        if self.engine is not None and options.worker.version:
+            self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
+            monitor.forecasts = self.deployment.forecasts
         self.indexes = indexes = IndexWriter(host, binding, self._index_client, guard)
         stack.callback(indexes.close)
         handler = RequestHandler(host, dispatcher, monitor, indexes)
@@ -292,6 +298,9 @@ class Running:
             tasks.repeat(metrics_file.write),
         ):
             stack.callback(task.cancel)
+        if self.deployment is not None:
+            self.deployment.start(self.name)
+            stack.push_async_callback(self.deployment.stop)
         await stack.enter_context(closing(self.expiry)).start()
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import Any
 
 from quorate.app import Workflow
-from quorate.app.calling.reference import Reference, reference_class
-from quorate.app.model.clock import Clock
-from quorate.app.model.context import Runtime
-from quorate.app.model.definition import Definition
+from quorate.app.workflows.checking import Checker, offline_runtime
 from quorate.app.workflows.journal import INPUT, VERSION, Journal
-from quorate.app.workflows.replay import Replay, runtime_for_runs
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["replay"]
@@ -35,17 +30,9 @@ async def replay(
             f"the journal is of {stored.workflow} in version {stored.record.version}: pass a whole one of "
             f"{definition.name} in version {VERSION}"
         )
-    program, unused = definition.cls.__quorate_program__, Any
-    runtime = Runtime(program.extensions, asyncio.get_running_loop(), unused, Clock(), _reference, unused)  # type: ignore[arg-type]
-    run = Replay(program, stored.id, stored.record, runtime_for_runs(runtime), provide or {})
-    for _ in run.replay(stored.entries[INPUT], stored.entries):
-        pass
-    unloading = run.unload()
-    if (fault := run.fault or unloading) is not None:
+    program = definition.cls.__quorate_program__
+    fault = await Checker(program, offline_runtime(program.extensions), provide or {}).find_fault(stored)
+    if fault is not None:
         raise AssertionError(
             f"{program.name} {stored.id!r} would be stuck at {fault.line}: {fault.reason}"
         ) from fault.error
-
-
-def _reference(definition: Definition, *arguments: Any) -> Reference:
-    return reference_class(definition)(definition, None, *arguments)

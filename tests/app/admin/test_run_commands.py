@@ -98,6 +98,53 @@ def test_stuck_run_needs_attention_until_it_is_resumed(shell, start):
     until(lambda: shell.run("status trips --strict", code=None).exit_code == 0)
 
 
+def stuck_ids(shell):
+    return sorted(run["id"] for run in shell.json("runs list trips Trip --status=stuck")["runs"])
+
+
+@on_every_store
+def test_filter_resumes_each_matching_run_once(shell, start, monkeypatch):
+    monkeypatch.setattr("quorate.app.admin.runs.PAGE_RUNS", 1)
+    admin_workflow_app.broken.update(["bug", "Flaw"])
+    for id, word in ("a", "bug"), ("b", "Flaw"), ("c", "bug"), ("d", "bug"):
+        start(id, "hotel", word)
+    first, _, third, _ = shell.json("runs list trips Trip --status=stuck")["runs"]
+
+    def resumed(*filter):
+        runs = shell.json("runs resume trips Trip", *filter)["runs"]
+        until(lambda: stuck_ids(shell) == [*"abcd"])  # the cause remains
+        assert {run["outcome"] for run in runs} <= {"resumed"}
+        return "".join(run["id"] for run in runs)
+
+    assert resumed("--status=stuck") == resumed("--line", first["line"]) == "abcd"
+    assert resumed("--reason=fLAW") == "b"
+    assert resumed("--reason=bug", "--since", third["started"][:10], "--before=2999-01-01T00:00Z") == "acd"
+    assert resumed("--since=2999-01-01") == resumed("--before=2001-01-01") == resumed("--line=other.py:1") == ""
+    assert "no failed run of Trip matches" in shell.run("runs resume trips Trip --status=failed").stdout
+    assert len(shell.json("runs show trips Trip b")["repairs"]) == 3
+    admin_workflow_app.broken.clear()
+    assert shell.run("runs resume trips Trip --reason=bug").stdout == "resumed 3 of 3 stuck runs of Trip\n"
+    ends_as(shell, "d", "completed")
+
+
+def test_filter_goes_on_after_a_refusal_and_lists_the_steps_that_are_repeated(shell, start):
+    admin_workflow_app.broken.add("bug")
+    start(ESCAPE, "bug")
+    start("b", "hotel", "flight", "bug")
+    start("c", "hotel", "flight", "car", "bug")
+    assert "expected a position from 1 to 3" in shell.run("runs resume trips Trip b --from-step=4", code=2).stderr
+    refusal = shell.run("runs resume trips Trip --status=stuck --from-step=2", code=2).stderr
+    assert "3 step book" in " ".join(refusal.split())
+    assert "pass --yes" in refusal
+    assert shell.json("runs show trips Trip b")["repairs"] == []
+    admin_workflow_app.broken.clear()
+    result = shell.run("runs resume trips Trip --status=stuck --from-step=2 --yes", code=1)
+    assert result.stdout == "resumed 2 of 3 stuck runs of Trip from step 2\n"
+    assert "[red] was not resumed" in result.stderr
+    assert result.stderr.replace("\n", "").isprintable()
+    ends_as(shell, "c", "completed")
+
+
 def test_ids_inputs_and_errors_cannot_control_a_terminal(shell, start):
     start(ESCAPE, ESCAPE, f"sold out {ESCAPE}")
     for command, *arguments in ["list"], ["show", ESCAPE], ["journal", ESCAPE], ["cancel", ESCAPE]:
@@ -121,6 +168,15 @@ def test_mistakes_are_named(shell, start):
         (["signal", "Trip", "a", "\udcff"], "invalid signal"),
         (["signal", "Trip", "a", "confirmed", "{}"], "has ended as completed"),
         (["resume", "Trip", "a"], "has ended as completed"),
+        (["resume", "Trip"], "pass an ID, or a filter"),
+        (["resume", "Trip", "a", "--status=stuck"], "either an ID or a filter"),
+        (["resume", "Trip", "--reason="], "would select every run"),
+        (["resume", "Trip", "--status=running"], "'running' is not one of"),
+        (["resume", "Trip", "--since=yesterday"], "is not a time"),
+        (["resume", "Tour", "--status=stuck"], "expected one of Trip"),
+        (["resume", "Trip", "a", "--from-step=0"], "not in the range"),
+        (["resume", "Trip", "a", "--from-step=1"], "only stuck and failed runs"),
+        (["resume", "Trip", "b", "--from-step=1"], "does not exist"),
         (["end", "Trip", "a"], "has ended as completed"),
     ]:
         result = shell.run(f"runs {words[0]} trips", *words[1:], code=None)

@@ -13,13 +13,14 @@ import msgspec
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
 from quorate.app.values.json import from_json, parse_json
-from quorate.app.workflows.control import RunControl, workflows_of
+from quorate.app.workflows.control import RunControl, RunReport, workflows_of
 from quorate.app.workflows.journal import Status, WorkflowStatus, to_datetime
 from quorate.errors import Indeterminate, InvalidArgument, QuorateError
 
 __all__ = [
     "RESUMABLE", "STATUSES", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
-    "describe_status", "find_runs", "list_runs", "parse_signal", "resume_runs", "scan_runs", "to_document",
+    "describe_status", "find_runs", "list_runs", "parse_signal", "read_reports", "resume_runs", "scan_runs",
+    "to_document",
 ]  # fmt: skip
 
 STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status != "stuck"))
@@ -129,6 +130,21 @@ async def find_runs(admin: Admin, filter: RunFilter) -> list[WorkflowStatus]:
     """Return all runs that match a filter, oldest first."""
     runs, text = scan_runs(admin, filter.workflow, filter.status, filter.since, filter.before), filter.reason.casefold()
     return [run async for run in runs if text in run.reason.casefold() and filter.line in ("", run.line)]
+
+
+async def read_reports(admin: Admin, workflow: str, ids: Sequence[str]) -> AsyncIterator[RunReport]:
+    """Yield these runs with their steps, except those that have been erased."""
+    control = control_runs(admin)
+
+    async def read(id: str) -> RunReport | None:
+        try:
+            return await control.report(workflow, id)
+        except InvalidArgument:
+            return None
+
+    for start in range(0, len(ids), RESUMES_MAX):
+        for report in filter(None, await asyncio.gather(*map(read, ids[start : start + RESUMES_MAX]))):
+            yield report
 
 
 async def resume_runs(

@@ -23,7 +23,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, final
 
 from quorate.app.health.monitor import HealthMonitor
-from quorate.app.health.status import STATUSES
+from quorate.app.health.status import STATUSES, Report
 from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
 from quorate.app.runtime.host import Host
 from quorate.errors import ConfigError
@@ -207,6 +207,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
     failing = gauge("failing_ratio", "The share of recent calls and activations that have failed.", "component")
     backlog = gauge("backlog", "Stored work of the whole app, up to a limit.", "component", "kind")
     ages = gauge("backlog_age_seconds", "The age of the oldest work in the backlog.", "component", "kind")
+    foretold = gauge("runs_would_be_stuck", "Waiting runs that this worker would leave stuck.", "component", "line")
     for app, version, _, workers in sources:
         snapshots = [monitor.scrape() for monitor in workers()]
         if not snapshots:
@@ -231,7 +232,17 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
             for kind, pile in piles.piles().items():
                 backlog.add_metric((app, component, kind), pile.count)
                 ages.add_metric((app, component, kind), pile.age)
-    yield from (info, health, reasons, store, unowned, failing, backlog, ages)
+        for labels, count in _count_foretold(one.report for one in snapshots if one is not None).items():
+            foretold.add_metric((app, *labels), count)
+    yield from (info, health, reasons, store, unowned, failing, backlog, ages, foretold)
+
+
+def _count_foretold(reports: Iterable[Report]) -> Counter[tuple[str, str]]:
+    counts: Counter[tuple[str, str]] = Counter()
+    for report in reports:
+        for workflow, forecast in report.forecasts.items():
+            counts.update({(workflow, group.line): group.count for group in forecast.groups})
+    return counts
 
 
 def _add_histograms(family: Any, app: str, histograms: dict[tuple[str, ...], Histogram]) -> None:

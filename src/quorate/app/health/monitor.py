@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
-from quorate.app.health.status import Backlog, Health, Report, RunningCall, WorkCount, judge, unowned_slots
+from quorate.app.health.status import Backlog, Forecast, Health, Report, RunningCall, WorkCount, judge, unowned_slots
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
@@ -94,6 +94,8 @@ class HealthMonitor:
 
     def __init__(self, host: Host, watcher: TableWatcher, count_stuck_runs: CountStuckRuns) -> None:
         self.host: Final = host
+        self.forecasts: Callable[[], dict[str, Forecast]] = dict
+        """Returns the runs that this worker's code would leave stuck. A worker that checks its runs replaces it."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
         self._table = watcher.table
@@ -161,6 +163,7 @@ class HealthMonitor:
             unreachable=problems.unreachable(),
             backlog=self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None,
             backlog_error=self._backlog_error,
+            forecasts=self.forecasts(),
         )
 
     def _longest_running(self) -> tuple[RunningCall, ...]:

@@ -15,7 +15,10 @@ from quorate.app.placement.history import Event
 from quorate.app.placement.table import Table
 from quorate.app.stats.traffic import RecentCalls
 
-__all__ = ["STATUSES", "Backlog", "Health", "Reason", "Report", "RunningCall", "WorkCount", "judge", "unowned_slots"]
+__all__ = [
+    "STATUSES", "Backlog", "Forecast", "Health", "Reason", "Report", "RunningCall", "StuckGroup", "WorkCount", "judge",
+    "unowned_slots",
+]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
 FAILURES_MIN: Final = 3
@@ -29,7 +32,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
-    "runs_stuck": "needs attention",
+    **dict.fromkeys(("runs_stuck", "runs_would_be_stuck"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -66,6 +69,25 @@ class RunningCall(msgspec.Struct):
     waiting: int
 
 
+class StuckGroup(msgspec.Struct, frozen=True):
+    """The runs that would be stuck at one line, with the reason of one of them."""
+
+    line: str
+    reason: str
+    count: int
+
+
+class Forecast(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The waiting runs of a workflow that a worker's ``version`` of the code would leave stuck when they wake."""
+
+    version: str
+    groups: tuple[StuckGroup, ...] = ()
+    is_partial: bool = False
+    """Whether some runs have not been checked, so that the counts are lower bounds."""
+    obstacle: str = ""
+    """Why the worker does not check them."""
+
+
 class Report(msgspec.Struct, omit_defaults=True):
     """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
@@ -83,6 +105,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     backlog_error: str = ""
     running: tuple[RunningCall, ...] = ()
     events: tuple[Event, ...] = ()
+    forecasts: dict[str, Forecast] = {}
+    """By workflow, for the slots of this worker."""
 
 
 class Reason(NamedTuple):
@@ -118,6 +142,7 @@ def judge(table: Table, reports: Mapping[str, Report | str]) -> Health:
     known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
     reasons += _judge_store(known)
     reasons += _judge_workers(known)
+    reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
         reasons.append(Reason("unknown", "", f"no report from {names}: {text}"))
     backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
@@ -165,6 +190,22 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         error = next(iter(by_worker.values())).error
         text = f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}"
         yield Reason("calls_failing", component, text)
+
+
+def _judge_forecasts(forecasts: list[tuple[str, Forecast]]) -> Iterator[Reason]:
+    partial = {(workflow, forecast.version) for workflow, forecast in forecasts if forecast.is_partial}
+    places: dict[tuple[str, str, str], list[StuckGroup]] = {}
+    for workflow, forecast in forecasts:
+        for group in forecast.groups:
+            places.setdefault((workflow, forecast.version, group.line), []).append(group)
+    for (workflow, version, line), groups in sorted(places.items()):
+        runs = "at least " * ((workflow, version) in partial) + _count(sum(one.count for one in groups), "waiting run")
+        text = f"{workflow} has {runs} that version {version} would leave stuck at {line}: {groups[0].reason}"
+        yield Reason("runs_would_be_stuck", workflow, text)
+    obstacles = {(workflow, one.version): one.obstacle for workflow, one in forecasts if one.obstacle}
+    for (workflow, version), obstacle in sorted(obstacles.items()):
+        text = f"the waiting runs of {workflow} are not checked against version {version}: {obstacle}"
+        yield Reason("unknown", workflow, text)
 
 
 def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:

@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["Lifespan", "Provided", "Resources", "parameter_class"]
+__all__ = ["Lifespan", "Provided", "Resources", "parameter_class", "resource_names"]
 
 Provided: TypeAlias = Mapping[Any, object] | Iterable[object]
 """A dict of resources by name or by class, or a list of resources that are found by their own types."""
@@ -171,12 +171,21 @@ def parameter_class(function: Callable[..., Any], parameter: inspect.Parameter) 
     return _class_of(_resolve(parameter.annotation, namespace))
 
 
+def resource_names(component: type[Any]) -> set[str]:
+    """Return the annotated attributes of a class that its own methods never assign."""
+    return {need.name for need in _attributes(component)} - _assigned_by(component.__mro__)
+
+
+def _assigned_by(classes: Iterable[type]) -> set[str]:
+    members = [member for cls in classes for member in vars(cls).values() if inspect.isfunction(member)]
+    return {name for member in members for name in _assigned(getattr(inspect.unwrap(member), "__code__", None))}
+
+
 def _attributes(component: type[Any]) -> Iterable[_Need]:
     needs: dict[str, _Need] = {}
     root = next(base for base in reversed(component.__mro__) if "__quorate__" in vars(base))  # Component or Workflow
     bases = component.__mro__[: component.__mro__.index(root)]
-    members = [member for base in bases for member in vars(base).values() if inspect.isfunction(member)]
-    assigned = {name for member in members for name in _assigned(getattr(inspect.unwrap(member), "__code__", None))}
+    assigned = _assigned_by(bases)
     for base in reversed(bases):
         namespace = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **vars(base)}
         for name, written in _annotations(base).items():

@@ -11,7 +11,7 @@ import click
 
 from quorate.cli import visible
 
-__all__ = ["document", "percent", "print_event", "print_json", "readable", "report_done", "utc_time"]
+__all__ = ["counted", "document", "percent", "print_event", "print_json", "readable", "report_done", "utc_time"]
 
 
 def readable(data: bytes) -> str:
@@ -39,6 +39,15 @@ def document(**fields: Any) -> dict[str, Any]:
         except UnicodeDecodeError:
             result[f"{name}_base64"] = base64.b64encode(value).decode()
     return result
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun.
+
+    >>> counted(1, "run"), counted(2000, "run")
+    ('1 run', '2,000 runs')
+    """
+    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def percent(fraction: float) -> str:

@@ -14,6 +14,8 @@ import click
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value
 from quorate.cli.commands.app.erase import yes_option
+from quorate.cli.commands.app.run_check import check
+from quorate.cli.commands.app.run_repair import resume
 from quorate.cli.commands.app.state import after_option, limit_option, print_page
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
@@ -33,11 +35,11 @@ workflow_argument = click.argument("workflow")
 id_argument = click.argument("id")
 
 
-@click.group()
+@click.group(commands=[check, resume])
 def runs() -> None:
     """Find, show and steer the runs of workflows.
 
-    At least one worker of the workflow must be running.
+    Except for check, at least one worker of the workflow must be running.
     """
 
 
@@ -58,7 +60,7 @@ async def list_command(
 
     Without WORKFLOW, the command counts the runs of all workflows by status.
     """
-    from quorate.app.admin.runs import STATUSES, count_runs, describe_status, list_runs, to_document
+    from quorate.app.admin.runs import STATUSES, count_by_status, describe_status, list_runs, to_document
     from quorate.app.workflows.control import workflows_of
 
     if workflow is None and (reverse or after is not None):
@@ -66,10 +68,8 @@ async def list_command(
     async with connect_admin(**target) as admin:
         if workflow is None:
             statuses = list(STATUSES) if status is None else [status]
-            counts: list[dict[str, object]] = []
-            for name in workflows_of(admin.table):
-                totals = {status: await count_runs(admin, name, status) for status in statuses}
-                counts.append({"workflow": name, **totals})
+            names = workflows_of(admin.table)
+            counts = [{"workflow": name, **await count_by_status(admin, name, statuses)} for name in names]
             rows = [list(row.values()) for row in counts]
             print_page({"workflows": counts, "next": None}, as_json, "workflows", ["workflow", *statuses], rows)
             return
@@ -86,7 +86,7 @@ async def list_command(
 @client_options
 @asynchronous
 async def show(workflow: str, id: str, as_json: bool, **target: Any) -> None:
-    """Show a run with its input, steps, failed attempts and outcome."""
+    """Show a run with its input, steps, failed attempts, repairs and outcome."""
     from quorate.app.admin.runs import control_runs, to_document
 
     async with connect_admin(**target) as admin:
@@ -110,6 +110,9 @@ def _print_report(report: RunReport) -> None:
     for name, text in facts.items():
         if text:
             click.echo(f"{name}: {visible(text)}")
+    for repair in report.repairs:
+        how = f"at step {repair.position}" if repair.from_step is None else f"from step {repair.from_step}"
+        click.echo(f"repair: {_time(repair.at)}, was {repair.status}, resumed {how}")
     rows = []
     for step in report.steps:
         rows += [
@@ -213,22 +216,6 @@ async def cancel(workflow: str, id: str, as_json: bool, **target: Any) -> None:
     texts = {"running": "is being canceled", "stuck": "is stuck, and is canceled once it is resumed"}
     text = f"{workflow} {id} {texts.get(status, f'has ended as {status}')}"
     report_done(as_json, text, workflow=workflow, id=id, status=status)
-
-
-@runs.command()
-@app_argument
-@workflow_argument
-@id_argument
-@client_options
-@asynchronous
-async def resume(workflow: str, id: str, as_json: bool, **target: Any) -> None:
-    """Try a stuck run again.
-
-    If the cause remains, the run is soon stuck again.
-    """
-    async with _changing(**target) as control:
-        await control.resume(workflow, id)
-    report_done(as_json, f"resumed {workflow} {id}", workflow=workflow, id=id)
 
 
 @runs.command()

@@ -1,0 +1,127 @@
+"""Replays all open runs of an app against code that is not deployed yet, and groups the results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, Literal, TypeAlias, final, get_args
+
+import msgspec
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.readers import Reader
+from quorate.app.core._core import slot_of
+from quorate.app.model.resources import resource_names
+from quorate.app.state.scan import scan_keys
+from quorate.app.state.store import Address
+from quorate.app.workflows.checking import BATCH_RUNS, Checker, Verdict, offline_runtime, read_head
+from quorate.app.workflows.program import Program
+
+__all__ = ["CheckReport", "RunCheck", "RunGroup"]
+
+PAGE_KEYS: Final = 256
+IDS_MAX: Final = 5
+
+Outcome: TypeAlias = Literal["becomes_stuck", "stays_stuck", "undeclared", "unchecked", "stuck_but_matches"]
+
+
+class RunGroup(msgspec.Struct):
+    """The runs of a workflow with the same outcome at one line. ``reason`` and ``ids`` are those of the first runs."""
+
+    outcome: Outcome
+    workflow: str
+    line: str
+    reason: str
+    count: int = 0
+    ids: list[str] = []
+
+
+class CheckReport(msgspec.Struct):
+    """The numbers of runs, and a group for all but those that run now and match the code."""
+
+    open: int = 0
+    would_be_stuck: int = 0
+    unchecked: int = 0
+    groups: list[RunGroup] = []
+
+
+@final
+class RunCheck:
+    """One check of these workflows. Another thread may read ``open_runs`` and ``checker`` to follow it."""
+
+    def __init__(self, programs: Sequence[Program]) -> None:
+        self.open_runs = 0
+        self.checker: Checker | None = None
+        self._programs = {program.name: program for program in programs}
+        self._groups: dict[tuple[Outcome, str, str], RunGroup] = {}
+
+    async def run(self, admin: Admin, reader: Reader) -> CheckReport:
+        """Check the runs in the store of an app."""
+        for name, declaration in sorted(admin.table.declarations.items()):
+            batches = _batches(reader, name, declaration.slots)
+            if name in self._programs:
+                await self._check_workflow(self._programs[name], reader, batches)
+            elif declaration.kind.startswith("sharded"):
+                await self._find_undeclared(reader, batches)
+        order = get_args(Outcome)
+        groups = sorted(self._groups.values(), key=lambda group: (order.index(group.outcome), -group.count))
+
+        def count(*outcomes: Outcome) -> int:
+            return sum(group.count for group in groups if group.outcome in outcomes)
+
+        stuck = count("becomes_stuck", "stays_stuck", "undeclared")
+        return CheckReport(self.open_runs, stuck, count("unchecked"), groups)
+
+    async def _check_workflow(self, program: Program, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
+        self.checker = Checker(program, offline_runtime(program.extensions), {})
+        resources = resource_names(program.cls)
+        async for batch in batches:
+            for verdict in await self.checker.check(reader, batch):
+                self.open_runs += 1
+                if (result := _classify(verdict, program.cls, resources)) is not None:
+                    self._add(verdict.address, *result)
+
+    async def _find_undeclared(self, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
+        """Find the open runs of a component that the code does not declare as a workflow."""
+        async for batch in batches:
+            heads = await asyncio.gather(*(read_head(reader, address) for address in batch))
+            for address, (head, record) in zip(batch, heads, strict=True):
+                if record is None and (head.value or head.generations):
+                    return  # only its state shows that a component is not a workflow
+                if record is not None and record.ended is None:
+                    self.open_runs += 1
+                    reason = (
+                        f"the code declares no workflow {address.component}: keep it until its runs have ended, or, if "
+                        f"its class was renamed, declare it with name={address.component!r}"
+                    )
+                    self._add(address, "undeclared", "", reason)
+
+    def _add(self, address: Address, outcome: Outcome, line: str, reason: str) -> None:
+        new = RunGroup(outcome, address.component, line, reason)
+        group = self._groups.setdefault((outcome, address.component, line), new)
+        group.count += 1
+        if len(group.ids) < IDS_MAX:
+            group.ids.append(address.key.decode())
+
+
+async def _batches(reader: Reader, component: str, slots: int) -> AsyncIterator[list[Address]]:
+    async for keys in scan_keys(lambda start, limit: reader.keys(component, start, limit), b"", PAGE_KEYS):
+        for start in range(0, len(keys), BATCH_RUNS):
+            yield [Address(component, slot_of(key, slots), key) for key in keys[start : start + BATCH_RUNS]]
+
+
+def _classify(verdict: Verdict, workflow: type, resources: set[str]) -> tuple[Outcome, str, str] | None:
+    """Return the outcome, the line and the reason of a run, or None if there is nothing to say about it."""
+    _, record, fault = verdict
+    if record.is_repairing:
+        return "unchecked", "", "a repair is changing the journal: check again in a moment"
+    if fault is None:
+        return ("stuck_but_matches", record.line, record.reason) if record.status == "stuck" else None
+    error = fault.error
+    if isinstance(error, AttributeError) and isinstance(error.obj, workflow) and error.name in resources:
+        reason = (
+            f"the replay reads the resource {error.name}, and this command starts no lifespan: use it only in steps, "
+            "or check with quorate.testing.replay(provide=...)"
+        )
+        return "unchecked", fault.line, reason
+    return "stays_stuck" if record.status == "stuck" else "becomes_stuck", fault.line, fault.reason

@@ -1,0 +1,137 @@
+"""Replays stored runs against the present code, to foretell which of them it would leave stuck.
+
+Nothing here activates a key, runs a step or writes. ``quorate.testing.replay``, ``quorate app runs check`` and the
+workers' own check in ``deployment.py`` all get their answers from :meth:`Checker.find_fault`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol, final
+
+import msgspec
+
+from quorate.app.calling.reference import Reference, reference_class
+from quorate.app.core.records.head import Head, decode_head
+from quorate.app.model.clock import Clock
+from quorate.app.model.context import Runtime
+from quorate.app.model.definition import Definition
+from quorate.app.model.extensions import Extensions
+from quorate.app.state.store import Address, Entry, Kind
+from quorate.app.workflows.journal import INPUT, VERSION, Journal, JournalEntry, RunRecord
+from quorate.app.workflows.program import Program
+from quorate.app.workflows.replay import Fault, Replay, runtime_for_runs
+
+__all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "read_head"]
+
+BATCH_RUNS: Final = 32
+"""How many journals a check holds in memory."""
+PAGE_ENTRIES: Final = 256
+PASS_OUTCOMES: Final = 200
+"""How many outcomes are replayed in one pass of the event loop."""
+READINGS_MAX: Final = 3
+
+_decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
+_decode_entry: Final = msgspec.msgpack.Decoder(JournalEntry).decode
+
+
+class RunReader(Protocol):
+    """The methods of a :class:`StateStore` that a check uses."""
+
+    def load(self, address: Address) -> Awaitable[tuple[int, bytes]]: ...
+    async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]: ...
+
+
+class Verdict(NamedTuple):
+    """What the code would do with an open run. Without a ``fault``, it matches the journal."""
+
+    address: Address
+    record: RunRecord
+    fault: Fault | None
+
+
+def offline_runtime(extensions: Extensions) -> Runtime:
+    """Return a runtime for replays in a process where the app does not run."""
+
+    def reference(definition: Definition, *arguments: Any) -> Reference:
+        return reference_class(definition)(definition, None, *arguments)
+
+    unused: Any = None
+    return runtime_for_runs(Runtime(extensions, asyncio.get_running_loop(), unused, Clock(), reference, unused))
+
+
+async def read_head(reader: RunReader, address: Address) -> tuple[Head, RunRecord | None]:
+    """Return the head of a key, and its value if that is the record of a run."""
+    head = decode_head((await reader.load(address))[1])
+    try:
+        return head, _decode_record(head.value[0]) if head.value else None
+    except msgspec.DecodeError:  # the key belongs to a component
+        return head, None
+
+
+async def _read_open_run(reader: RunReader, address: Address) -> Journal | None:
+    head, record = await read_head(reader, address)
+    if record is None or record.ended is not None:
+        return None
+    start = prefix = b"journal/%d/" % head.generation("journal")
+    entries: dict[str, JournalEntry] = {}
+    while True:
+        page = await reader.scan(address, "item", start, prefix + b"\xff", PAGE_ENTRIES)
+        entries.update((row.name[len(prefix) :].decode(), _decode_entry(row.value or b"")) for row in page)
+        if len(page) < PAGE_ENTRIES:
+            return Journal(address.component, address.key.decode(), record, entries)
+        start = page[-1].name + b"\0"
+
+
+@final
+class Checker:
+    """Checks runs against the code of one workflow. ``runtime`` is a result of ``runtime_for_runs``."""
+
+    def __init__(self, program: Program, runtime: Runtime, resources: Mapping[str, object]) -> None:
+        self.program: Final = program
+        self.replaying: str | None = None
+        """The id of the run whose code is being replayed. Another thread may read it, to name a run that blocks."""
+        self._runtime = runtime
+        self._resources = resources
+
+    async def find_fault(self, journal: Journal) -> Fault | None:
+        """Return why the code would leave a run stuck, or None."""
+        if journal.record.version > VERSION or INPUT not in journal.entries:
+            reason = "the journal is incomplete, or a later version of Quorate has written it"
+            return Fault(reason, self.program.first_line)
+        run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
+        self.replaying = journal.id
+        try:
+            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries), 1):
+                if number % PASS_OUTCOMES == 0:
+                    await asyncio.sleep(0)
+            is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug
+        finally:
+            unloading = run.unload()
+            self.replaying = None
+        return None if is_canceled else run.fault or unloading
+
+    async def check(self, reader: RunReader, addresses: Sequence[Address]) -> list[Verdict]:
+        """Return a verdict on each of these keys that has an open run.
+
+        Reading a run takes several requests, and the run may go on between them. So a fault counts only if the next
+        reading finds the same journal, or if each of several readings has one.
+        """
+        verdicts: dict[bytes, Verdict] = {}
+        suspects: dict[bytes, Journal] = {}
+        for _ in range(READINGS_MAX):
+            journals = await asyncio.gather(*(_read_open_run(reader, address) for address in addresses))
+            unconfirmed = []
+            for address, journal in zip(addresses, journals, strict=True):
+                if journal is None:
+                    verdicts.pop(address.key, None)
+                elif journal != suspects.get(address.key):
+                    fault = None if journal.record.is_repairing else await self.find_fault(journal)
+                    verdicts[address.key] = Verdict(address, journal.record, fault)
+                    if fault is not None:
+                        suspects[address.key] = journal
+                        unconfirmed.append(address)
+                    await asyncio.sleep(0)
+            addresses = unconfirmed
+        return list(verdicts.values())

@@ -1,0 +1,244 @@
+"""A worker's check of its own code against the runs that other versions have left waiting in its slots.
+
+Such a run is not loaded until it wakes, which may take months. This check replays it earlier, so that health reports a
+bad deployment while it can still be rolled back. Runs that do not wait need no check: a new owner loads them at once.
+
+Code may also kill or block the worker in such a replay. So the worker keeps a mark in the cluster while it replays::
+
+    checks/<workflow>/<session>
+
+A mark whose session has ended shows a death. After one, the workers of that version replay one run at a time, and name
+it in the mark. After ``DEATHS_MAX`` marks with a name, they leave that workflow unchecked, and health says so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Final, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.core._core import slot_of
+from quorate.app.core.records.slots import SlotId
+from quorate.app.health.status import Forecast, StuckGroup
+from quorate.app.placement.table import Table
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.scan import scan_keys
+from quorate.app.state.store import Address
+from quorate.app.stats.problems import first_line
+from quorate.app.workflows.checking import BATCH_RUNS, Checker, read_head
+from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.journal import RunRecord
+from quorate.errors import QuorateError, SessionLost
+
+__all__ = ["DeploymentCheck"]
+
+MARKS: Final = "checks/"
+DEATHS_MAX: Final = 2
+PAUSE_SECONDS: Final = 2.0
+"""The pause after a slot was taken, because more may follow, and the shortest one between two rounds."""
+PAGE_KEYS: Final = 64
+REST_FACTOR: Final = 9.0
+"""The check pauses for this multiple of the time that it has worked."""
+FINDINGS_MAX: Final = 1000
+"""How many runs of one workflow a worker remembers. With more, it reports a lower bound."""
+
+_log = logging.getLogger("quorate.app")
+
+
+class _Mark(msgspec.Struct, frozen=True):
+    version: str
+    run: str | None = None
+
+
+@final
+class DeploymentCheck:
+    """The checks of all workflows of one worker. Only a worker with workflows and with a version has one."""
+
+    def __init__(self, host: Host, engine: Engine, client: Client, table: Table, version: str) -> None:
+        self._host = host
+        self._checks = {
+            program.name: _WorkflowCheck(host, Checker(program, engine.runtime, resources), client, table, version)
+            for program, resources in engine.resources.items()
+        }
+        self._wake = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        host.listen(self._note_slot)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the runs of all slots have been checked."""
+        return not any(check.pending for check in self._checks.values())
+
+    def forecasts(self) -> dict[str, Forecast]:
+        """Return what is known now, for the workflows with something to report."""
+        return {name: forecast for name, check in self._checks.items() if (forecast := check.forecast()) is not None}
+
+    def start(self, worker: str) -> None:
+        """Check in the background, as the worker with this name."""
+        repeat = self._host.environment.tasks.repeat
+        self._tasks = [repeat(lambda: self._round(worker), after=math.inf, wake=self._wake)]
+        self._tasks += [repeat(one.review, after=math.inf, wake=one.has_found) for one in self._checks.values()]
+
+    async def stop(self) -> None:
+        """End the check, and give it a moment to remove its mark."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks, timeout=1.0)
+
+    def _note_slot(self, slot_id: SlotId) -> None:
+        if (check := self._checks.get(slot_id[0])) is not None:
+            check.note_slot(slot_id)
+            self._wake.set()
+
+    async def _round(self, worker: str) -> float:
+        await asyncio.sleep(PAUSE_SECONDS)
+        for name, check in self._checks.items():
+            try:
+                await check.check_pending(worker)
+            except QuorateError as error:  # health reports the outage, and the slots stay pending  # noqa: PERF203
+                _log.debug("cannot check the waiting runs of %s, and will try again: %s", name, error)
+        return math.inf if self.is_idle else 0.0
+
+
+@final
+class _WorkflowCheck:
+    """The check of one workflow. ``pending`` has the slots whose runs have not all been checked."""
+
+    def __init__(self, host: Host, checker: Checker, client: Client, table: Table, version: str) -> None:
+        self.pending: Final[dict[SlotId, OwnedSlot]] = {}
+        self._findings: dict[Address, tuple[str, str]] = {}
+        """The line and the reason of each run that would be stuck."""
+        self.has_found: Final = asyncio.Event()
+        self._host = host
+        self._store = host.storage.store
+        self._checker = checker
+        self._name = checker.program.name
+        self._client = client
+        self._table = table
+        self._version = version
+        self._obstacle = ""
+        """Why the pending slots are not checked."""
+
+    def note_slot(self, slot_id: SlotId) -> None:
+        """Forget what is known about a slot that was taken or given up."""
+        self._findings = {address: found for address, found in self._findings.items() if address.slot != slot_id[1]}
+        self.pending.pop(slot_id, None)
+        if (owned := self._host.owned.get(slot_id)) is not None and not owned.closing:
+            self.pending[slot_id] = owned
+
+    def forecast(self) -> Forecast | None:
+        """Return the findings by line, or None if there is nothing to report."""
+        counts, reasons = Counter(line for line, _ in self._findings.values()), dict(self._findings.values())
+        groups = tuple(StuckGroup(line, reasons[line], count) for line, count in counts.most_common())
+        obstacle = self._obstacle if self.pending else ""
+        return Forecast(self._version, groups, bool(self.pending), obstacle) if groups or obstacle else None
+
+    async def check_pending(self, worker: str) -> None:
+        """Check the pending slots, if there is room for their findings."""
+        if not self.pending or len(self._findings) > FINDINGS_MAX // 2:
+            return
+        marks = await self._marks_of_the_dead()
+        named = [mark.run for mark in marks if mark.run is not None]
+        suspects = await self._due([self._address(id.encode()) for id in named])
+        if len(suspects) < DEATHS_MAX:
+            self._obstacle = ""
+            await self._check_slots(worker, dict(self.pending), is_careful=bool(marks))
+        elif not self._obstacle:
+            ids = " and ".join(sorted({repr(address.key.decode()) for address in suspects[:DEATHS_MAX]}))
+            self._obstacle = f"workers have died or lost their slots while they replayed {ids}"
+            _log.warning(
+                "the waiting runs of %s are not checked against this version, because %s; look for code in run() that "
+                "blocks or ends the process",
+                self._name, self._obstacle,
+            )  # fmt: skip
+
+    def _address(self, key: bytes) -> Address:
+        return Address(self._name, slot_of(key, self._table.declarations[self._name].slots), key)
+
+    def _is_due(self, record: RunRecord | None) -> bool:
+        """Return whether a run waits, and this version has never loaded it."""
+        if record is None or record.ended is not None or record.is_repairing:
+            return False
+        return record.is_waiting and record.status != "stuck" and record.app_version != self._version
+
+    async def _due(self, addresses: Sequence[Address]) -> list[Address]:
+        heads = await asyncio.gather(*(read_head(self._store, address) for address in addresses))
+        return [address for address, (_, record) in zip(addresses, heads, strict=True) if self._is_due(record)]
+
+    async def review(self) -> float:
+        """Drop the findings of runs that have been loaded or have ended since. Returns when to repeat that."""
+        addresses, began = list(self._findings), time.monotonic()
+        with contextlib.suppress(QuorateError):  # health reports the outage
+            for page in (addresses[start : start + PAGE_KEYS] for start in range(0, len(addresses), PAGE_KEYS)):
+                for address in set(page).difference(await self._due(page)):
+                    self._findings.pop(address, None)
+        return max((time.monotonic() - began) * REST_FACTOR, PAUSE_SECONDS) if self._findings else math.inf
+
+    async def _check_slots(self, worker: str, slots: Mapping[SlotId, OwnedSlot], *, is_careful: bool) -> None:
+        def is_ours(address: Address) -> bool:
+            owned = slots.get((self._name, address.slot))
+            return owned is not None and not owned.closing and self.pending.get(owned.slot_id) is owned
+
+        for owned in slots.values():
+            await owned.state.take()  # or the former owner could still let a run wait
+        scan = scan_keys(lambda start, limit: self._store.keys(self._name, start, limit), b"", PAGE_KEYS)
+        size = 1 if is_careful else BATCH_RUNS
+        async for keys in scan:
+            addresses = filter(is_ours, map(self._address, keys))
+            due = await self._due([address for address in addresses if address not in self._findings])
+            for batch in (due[start : start + size] for start in range(0, len(due), size)):
+                async with self._marked(worker, batch[0].key.decode() if is_careful else None):
+                    verdicts = await self._checker.check(self._store, batch)
+                for address, record, fault in verdicts:
+                    if fault is not None and self._is_due(record) and is_ours(address):
+                        self._add_finding(address, fault.line, fault.reason)
+                if len(self._findings) >= FINDINGS_MAX:
+                    return
+            await scan.rest(REST_FACTOR)
+        for slot_id, owned in slots.items():
+            if self.pending.get(slot_id) is owned:
+                del self.pending[slot_id]
+
+    def _add_finding(self, address: Address, line: str, reason: str) -> None:
+        if all(line != known for known, _ in self._findings.values()):
+            _log.warning("%s %r would be stuck at %s: %s", self._name, address.key.decode(), line, reason)
+        self._findings[address] = line, first_line(reason)
+        if len(self._findings) == 1:
+            self.has_found.set()
+
+    # Marks
+
+    @contextlib.asynccontextmanager
+    async def _marked(self, worker: str, run: str | None) -> AsyncIterator[None]:
+        """Keep a mark during a block. It stays if the worker does not survive the block with its session."""
+        if (own := self._table.workers.get(worker)) is None or not self._host.is_alive():
+            raise SessionLost("the worker has lost its session and is rejoining")
+        row = f"{MARKS}{self._name}/{own.session}"
+        try:
+            await self._client.put(row, msgspec.json.encode(_Mark(self._version, run)))
+            yield
+        finally:
+            if self._host.is_alive() and self._table.workers.get(worker, own).session == own.session:
+                await self._client.delete(row)
+
+    async def _marks_of_the_dead(self) -> list[_Mark]:
+        """Return the marks that workers of this version have left. Deletes those of versions that no longer run."""
+        marks = []
+        for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):
+            mark, workers = msgspec.json.decode(row.value, type=_Mark), self._table.workers.values()
+            if any(row.key.endswith(f"/{worker.session}".encode()) for worker in workers):
+                continue
+            if mark.version == self._version:
+                marks.append(mark)
+            elif all(worker.version != mark.version for worker in workers):
+                await self._client.delete(row.key)
+        return marks
