@@ -227,13 +227,14 @@ async def test_deployment_that_would_leave_a_run_stuck_raises_an_alert(patient):
         return app, Referral
 
     (first, referral), (second, _) = build("1", 1), build("2", 0)
-    second.enable_metrics(patient.registry)
+    first.enable_metrics(patient.registry)
     async with quorate.aio.local() as client:
         async with first.run(client):
             await referral.at("a", timeout=60).start(1)
             while not (await referral.at("a", timeout=60).status()).waits:
                 await asyncio.sleep(0.01)
-        before = [patient.scrape()]
+            before = await scrape_with(patient, "health", status="healthy")
+        second.enable_metrics(patient.registry)
         async with second.run(client):
             after = await scrape_with(patient, "runs_would_be_stuck", component="Referral")
     check_alerts(WORKERS, before, after, "QuorateRunWouldBeStuck")

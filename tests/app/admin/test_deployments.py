@@ -15,6 +15,11 @@ from cli.running import PATIENCE, QUORATE, Command, until
 pytestmark = pytest.mark.slow
 
 
+def line_of(code):
+    lines = (APPS / "deployed_app.py").read_text().splitlines()
+    return f"deployed_app.py:{next(number for number, line in enumerate(lines, 1) if code in line)}"
+
+
 class Shop:
     """The app of ``deployed_app.py``, with at most one worker."""
 
@@ -95,13 +100,13 @@ def test_step_that_was_deployed_without_a_patch_is_foretold_and_repaired(shop, s
 
     shop.deploy("unpatched")
     text = shop.health_becomes("runs_would_be_stuck")
-    assert "1 waiting run that version unpatched would leave stuck at deployed_app.py:42" in text
+    assert f"1 waiting run that version unpatched would leave stuck at {line_of('self.screen()')}" in text
     assert shop.status("old")["status"] == "running"
     shop.order("new")
     assert shop.foretell("first", code=1) == shop.foretell("patched", code=1) == {"becomes_stuck": ["new"]}
 
     shop.deploy("patched")
-    assert "version patched would leave stuck at deployed_app.py:44" in shop.health_becomes("runs_would_be_stuck")
+    assert f"patched would leave stuck at {line_of('self.charge(')}" in shop.health_becomes("runs_would_be_stuck")
     shop.pay("old", "completed")
     shop.pay("new", "stuck")
     shop.health_becomes("runs_stuck")
@@ -142,9 +147,9 @@ def test_check_has_no_effect_and_needs_no_worker(shop):
 
 def test_check_names_what_it_cannot_replay(shop):
     assert "reads the resource limit" in shop.check("resource", code=3).stdout
-    for build, line in ("blocks", "58"), ("loops", "6"):
+    for build, code in ("blocks", "time.sleep"), ("loops", "while True"):
         text = shop.check(build, "--replay-timeout=0.2", code=1).stderr
-        assert f"Checkout 'old' has blocked for 0.2 s at deployed_app.py:{line}" in text
+        assert f"Checkout 'old' has blocked for 0.2 s at {line_of(code)}" in text
     for options in (), ("--json",):
         text = shop.check("raises", *options, code=1).stdout
         assert "[red]" in text

@@ -57,8 +57,8 @@ class Checkout(q.Workflow[int, str]):
             time.sleep(3600)
         elif BUILD == "exits":
             os._exit(7)
-        while BUILD == "loops":
-            cents += 1
+        elif BUILD == "loops":
+            while True: pass  # noqa: E701  # fmt: skip
 
     @q.step
     async def screen(self) -> None:

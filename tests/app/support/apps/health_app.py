@@ -71,7 +71,7 @@ def breakable_app(version=""):
 
     return SimpleNamespace(
         app=app, broken=broken, ward=lambda key, timeout=PATIENCE: Ward.at(key, timeout=timeout),
-        scrape=lambda: generate_latest(registry),
+        registry=registry, scrape=lambda: generate_latest(registry),
     )  # fmt: skip
 
 
