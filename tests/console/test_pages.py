@@ -44,6 +44,7 @@ def visit(url, allow_actions=True):
             await running.serve([listener])
 
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # as `quorate console` does
         base = f"http://127.0.0.1:{listener.getsockname()[1]}"
         pool.submit(asyncio.run, serve())
         try:

@@ -162,16 +162,12 @@ async def _plan_resume_from(apps: Apps, query: Query) -> Action:
     run = f"the run {text(id.encode())} of {workflow}"
     if report.status.status not in RESUMABLE:
         raise InvalidArgument(f"{run} is {report.status.status}: only stuck and failed runs can be resumed")
-    last = max(report.status.steps, 1)
+    last = max((step.position for step in report.steps), default=0) + 1
     if not 1 <= position <= last:
         raise InvalidArgument(f"invalid step {position} for {run}: expected 1 to {last}")
     if position > 1 and has_compensated(report):
         raise InvalidArgument(f"{run} has run a compensation: resume it from step 1")
-    repeated = [
-        step
-        for step in report.steps
-        if step.kind in ("step", "call") and not step.is_compensation and not 0 < step.position < position
-    ]
+    repeated = [step for step in report.steps if step.kind in ("step", "call") and not 0 < step.position < position]
 
     async def resume() -> None:
         admin = (await apps.get(app)).admin
