@@ -140,7 +140,7 @@ def test_workers_measure_only_while_somebody_looks(worker, url, monkeypatch):
     assert not is_measuring()
     with visit(url) as http:
         until(lambda: worker.call(Account.at("anna").credit(1)) and "Account.credit" in words(http.get("/app")))
-        monkeypatch.setattr(traffic, "WINDOW_SECONDS", 0.01)
+        monkeypatch.setattr(traffic, "METER_SECONDS", 0.01)
         http.get("/app")
         until(lambda: not is_measuring())
 
