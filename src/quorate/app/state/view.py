@@ -120,7 +120,7 @@ class StateView(BaseStateView, State):
         """See :class:`State`."""
         self.attempted_writes += 1
         definition = self.definition
-        if definition.declaration.kind.startswith("daemon"):
+        if definition.is_daemon:
             raise ConfigError(f"all daemons of {definition.name} share their state: use delete() and clear()")
         has_rows = not self._is_in_memory() or definition.cls.on_reminder is not Component.on_reminder
         if has_rows:
@@ -213,7 +213,7 @@ class StateView(BaseStateView, State):
             if is_message:
                 await self.key.slot.storage.formats.prepare_message()
             if feature:
-                await self.key.slot.storage.require(feature, format)
+                await self.key.slot.storage.formats.require(feature, format)
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)

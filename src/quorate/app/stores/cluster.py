@@ -20,7 +20,7 @@ import functools
 import logging
 import re
 import struct
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from typing import Any, Final, TypeAlias, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
@@ -29,7 +29,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
-from quorate.app.core.records.slots import Slot, SlotId, claim_key
+from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward
@@ -172,9 +172,8 @@ class ClusterStore(BaseClusterStore):
         count = SKIP_ROWS
         while len(matches) < limit and (rows := await self._range(max(start, prefix), prefix_end(prefix), count)):
             parts = {row.key[len(prefix) :].partition(b"/")[0] for row in rows}
-            count = (
-                min(2 * count, _next_page(rows)) if 2 * len(parts) > len(rows) else SKIP_ROWS
-            )  # nothing to jump over
+            has_nothing_to_skip = 2 * len(parts) > len(rows)
+            count = min(2 * count, _next_page(rows)) if has_nothing_to_skip else SKIP_ROWS
             for row in rows:
                 part, _, rest = row.key[len(prefix) :].partition(b"/")
                 if low <= rest < high:
@@ -315,12 +314,12 @@ class ClusterStore(BaseClusterStore):
 class ClusterRows:
     """The same rows as a :class:`BulkStore`. It writes only while the conditions in ``fence`` hold.
 
-    ``daemons`` are the components whose slots are names, even if they look like numbers.
+    ``declarations`` tell it the daemons, whose slots are names even if they look like numbers.
     """
 
-    def __init__(self, client: Client, daemons: set[str], *fence: op.Condition) -> None:
+    def __init__(self, client: Client, declarations: Mapping[str, Declaration], *fence: op.Condition) -> None:
         self._client = client
-        self._daemons = daemons
+        self._daemons = {name for name, declaration in declarations.items() if declaration.kind.startswith("daemon")}
         self._fence = fence
 
     async def dump(self) -> AsyncIterator[list[Row]]:
