@@ -9,7 +9,7 @@ This module imports nothing else of Quorate. The tree is part of the public inte
     ├ Indeterminate    the operation may have happened               ← RequestTimeout, ConnectionLost
     ├ SessionLost      you no longer own anything of the session     ← LockLost
     ├ Compacted        the requested history no longer exists
-    ├ InvalidArgument  (also ValueError)
+    ├ InvalidArgument  (also ValueError)                             ← NoSuchRun, RunEnded
     ├ LimitExceeded
     ├ ConfigError
     ├ EmptyRing        (also LookupError)
@@ -37,6 +37,7 @@ __all__ = [
     "LockLost",
     "Moved",
     "NoQuorum",
+    "NoSuchRun",
     "NodeFailed",
     "NotHappened",
     "NotLeader",
@@ -44,6 +45,7 @@ __all__ = [
     "QuorateError",
     "Rejected",
     "RequestTimeout",
+    "RunEnded",
     "SessionLost",
     "StepFailed",
     "StorageError",

@@ -41,7 +41,7 @@ from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
 from quorate.app.workflows.workflow import Workflow, step, step_id
-from quorate.errors import Canceled, StepFailed, WaitTimeout
+from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
 __all__ = [
     "App",
@@ -53,9 +53,11 @@ __all__ = [
     "IndexNotReady",
     "IndexStore",
     "Listing",
+    "NoSuchRun",
     "Proceed",
     "Retry",
     "Run",
+    "RunEnded",
     "Running",
     "Signal",
     "StateStore",

@@ -30,6 +30,8 @@ _NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} |
     errors.NotHappened: "Unreachable",  # the store is unavailable, and the caller tries again
     QuorateError: "Indeterminate",
 }
+_SUBCLASSES: Final[dict[str, type[QuorateError]]] = {"NoSuchRun": errors.NoSuchRun, "RunEnded": errors.RunEnded}
+"""These travel as their base class, with their own name in ``raised``, which older callers ignore."""
 _OUTAGE_NAMES: Final = (
     "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded", "RequestTimeout",
     "Unreachable",
@@ -65,7 +67,8 @@ def encode_error(id: int, error: QuorateError) -> Failure:
         )
     if isinstance(error, MovedTo):
         return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
-    return Failure(id, next(_NAMES[cls] for cls in type(error).__mro__ if cls in _NAMES), message)
+    subclass = next((name for name, cls in _SUBCLASSES.items() if isinstance(error, cls)), "")
+    return Failure(id, next(_NAMES[cls] for cls in type(error).__mro__ if cls in _NAMES), message, subclass)
 
 
 def _sendable(text: str) -> str:
@@ -78,7 +81,7 @@ def decode_error(failure: Failure) -> QuorateError:
     if failure.worker:
         return MovedTo(failure.message, Claim(failure.worker, 0, failure.epoch))
     if failure.error in _CLASSES:
-        return _CLASSES[failure.error](failure.message)
+        return _SUBCLASSES.get(failure.raised, _CLASSES[failure.error])(failure.message)
     error = CallFailed(failure.message, type=failure.raised, text=failure.text)
     error._declared, error._has_run = failure.declared, failure.has_run
     error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
