@@ -14,6 +14,7 @@ import pytest
 
 from api.faces import shared_node, url_of
 from app.support.paths import APPS
+from quorate.app.placement import membership
 from quorate.testing import ProcessCluster
 
 _numbers = itertools.count(time.time_ns() // 1_000_000)  # an external server may still have the keys of earlier runs
@@ -78,6 +79,12 @@ def address(request: pytest.FixtureRequest) -> Iterator[str]:
 def url(address: str) -> str:
     """The URL of the cluster, with a separate namespace for each test."""
     return f"{address}/test-{next(_numbers)}"
+
+
+@pytest.fixture
+def not_finalized(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes workers in this process create apps as Quorate 0.3 does, until ``FormatGuard.finalize()``."""
+    monkeypatch.setattr(membership, "FINALIZES_NEW_APPS", False)
 
 
 @pytest.fixture

@@ -47,9 +47,10 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
+from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import RUNS_FORMAT, SECRET, Worker
+from quorate.app.placement.table import RUNS_FORMAT, SECRET, Worker, for_catalog
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -202,12 +203,13 @@ class Running:
     async def _serve(self, options: WorkerOptions, secret: bytes, peers: Peers, stack: AsyncExitStack) -> None:
         definitions, table = self.app.definitions, self.watcher.table
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
-        has_run, combined = bool(table.declarations), declarations | table.declarations
+        has_run, combined = bool(table.declarations), for_catalog(declarations | table.declarations, table.format)
         binding = await stack.enter_async_context(
             open_store(self.client, self.app.name, options.store, has_run=has_run, declarations=combined)
         )
         self.store = binding.store
-        guard, is_external = FormatGuard(self.client, self.watcher), not isinstance(self.store, ClusterStore)
+        guard = FormatGuard(self.app.name, self.client, self.watcher)
+        finalizer, is_external = Finalizer(guard, self.watcher, binding), not isinstance(self.store, ClusterStore)
         if is_external:
             await guard.require("store=")
         tasks, problems = Tasks(), Problems()
@@ -292,6 +294,7 @@ class Running:
             tasks.repeat(metrics_file.write),
         ):
             stack.callback(task.cancel)
+        stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:

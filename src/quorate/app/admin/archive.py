@@ -19,15 +19,17 @@ import xxhash
 from quorate.app.admin.removal import REMOVING
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import FORMAT, MARKERS, NEWEST_FORMAT
+from quorate.app.placement.table import ERASING_FORMAT, FORMAT, RUNS_FORMAT, without_markers
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSION: Final = 2
-"""A file has version 1 unless its state is of format 3, which Quorate 0.2 must not import."""
+VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3}
+"""The version of a file by the format of its state. An older release refuses a version that it does not know."""
+VERSION: Final = max(VERSIONS.values())
+_FORMATS: Final = {version: format for format, version in VERSIONS.items()}
 PAGE_BYTES: Final = 1 << 19
 _KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
 
@@ -91,7 +93,7 @@ async def write_archive(
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
-    header = _Header("quorate-state", VERSION if format > FORMAT else 1, app, components, None, releases_receipts)
+    header = _Header("quorate-state", VERSIONS[format], app, components, None, releases_receipts)
     header.checksum = _header_checksum(header)
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
         file.write(encoder.encode_lines([header]))
@@ -113,13 +115,9 @@ class Archive:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
             header = msgspec.json.decode(line, type=_Header)
             msgspec.json.decode(line, type=_StrictHeader)
-        marker = MARKERS[NEWEST_FORMAT]  # the export of Quorate 0.2 leaves the marker in the kind
-        is_marked = any(marker in declaration.kind for declaration in header.components.values())
-        self.components: Final = {
-            name: Declaration(declaration.kind.replace(marker, ""), declaration.slots)
-            for name, declaration in header.components.items()
-        }
-        self.format: Final = FORMAT if version == 1 and not is_marked else NEWEST_FORMAT
+        components, marked = without_markers(header.components)  # an older release exports a later marker as it is
+        self.components: Final = components
+        self.format: Final = max(_FORMATS[version], marked)
         self.releases_receipts: Final = header.releases_receipts
         self._is_header_verified = header.checksum is not None
         if header.checksum is None:

@@ -46,7 +46,7 @@ async def release_receipts(admin: Admin, url: str) -> Released:
     await admin.check_may_write()
     record = await StoreRecord.read(admin.client)
     record.check_finished(admin.name)
-    guard = FormatGuard(admin.client, admin.watcher)
+    guard = FormatGuard(admin.name, admin.client, admin.watcher)
     if record.is_custom:
         await guard.release_receipts()
         return Released(0, 0, record.shown)

@@ -20,7 +20,16 @@ from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
-from quorate.app.placement.table import FORMAT, PLACES, PLANS, SECRET, Worker, component_key, put_declaration
+from quorate.app.placement.table import (
+    FORMAT,
+    PLACES,
+    PLANS,
+    SECRET,
+    Worker,
+    component_key,
+    for_catalog,
+    put_declaration,
+)
 from quorate.app.placement.watcher import read_workers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog
@@ -130,7 +139,7 @@ class Removal:
         await self._delete_rows()
         if self._catalog is not None:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
-            await self._catalog.declare(self._record.cluster, remaining)
+            await self._catalog.declare(self._record.cluster, for_catalog(remaining, self._admin.table.format))
         await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 

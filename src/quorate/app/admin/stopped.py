@@ -15,11 +15,13 @@ from quorate.api import op
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import (
     COMPONENTS,
+    FINALIZE,
     FORMAT,
     IMPORTED,
     PLANS,
     RECEIPTS,
     RELEASED,
+    RUNS_FORMAT,
     SECRET,
     WORKERS,
     Table,
@@ -58,6 +60,8 @@ class StoppedApp:
         for row in await app._client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
         app.components, app.format = table.declarations, max(table.format, FORMAT)
+        if await app._client.get(FINALIZE) is not None:  # no older worker is left to wait for
+            app.format = RUNS_FORMAT
         receipts = await app._client.get(RECEIPTS)
         app.releases_receipts = receipts is not None and receipts.value == RELEASED
         record, app._revision = await read_record(app._client)
@@ -110,7 +114,9 @@ class StoppedApp:
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
-        if self.releases_receipts:
+        if self.format == RUNS_FORMAT:
+            await self._write(op.put(FINALIZE, b""))
+        if self.releases_receipts or self.format == RUNS_FORMAT:
             await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)
 

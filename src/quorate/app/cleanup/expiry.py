@@ -18,7 +18,7 @@ from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.head import ERASED, Head, decode_head
 from quorate.app.model.definition import Definition
-from quorate.app.placement.table import NEWEST_FORMAT, Table
+from quorate.app.placement.table import ERASING_FORMAT, Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
@@ -82,7 +82,7 @@ class ExpiryScan:
 
     async def _enable_expiry(self, definition: Definition) -> None:
         try:
-            await self._storage.formats.require("expire=", NEWEST_FORMAT)
+            await self._storage.formats.require("expire=", ERASING_FORMAT)
         except QuorateError as error:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
@@ -198,7 +198,7 @@ class ExpiryScan:
 
         await state.load()
         if not self._expires_at(owned, state.latest):
-            if self._storage.formats.is_newest:
+            if self._storage.formats.has_erasing_format:
                 await state.submit(Changes(written_by=self._clock.now()), merge=True).wait()
         elif await self._may_expire(owned, state):
             await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS_MAX)

@@ -6,6 +6,9 @@ newer feature adds a marker to all declarations, which later workers ignore when
 Releasing the receipts of messages is such a feature, because older workers do not name the sender of a message. A new
 app enables it with its first message. In an app that has had older workers, an operator must enable it, so that it can
 roll back.
+
+No feature enables the newest format by being used. An app has it once it is *finalized*: from its start if it is new,
+and otherwise when that has been requested and the last older worker has left. ``finalizer.py`` waits for that.
 """
 
 from __future__ import annotations
@@ -18,12 +21,14 @@ from quorate.api import op
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Slot
 from quorate.app.placement.table import (
+    ERASING_FORMAT,
+    FINALIZE,
     FORMAT,
     NEW_APP,
-    NEWEST_FORMAT,
     RECEIPTS,
     RELEASED,
     RELEASES,
+    RUNS_FORMAT,
     component_key,
     put_declaration,
 )
@@ -41,33 +46,29 @@ POLL_SECONDS: Final = 1.0
 class FormatGuard:
     """Enables the features of a format when all workers know it. This is the ``Formats`` of ``state/key.py``."""
 
-    def __init__(self, client: Client, watcher: TableWatcher) -> None:
+    def __init__(self, app: str, client: Client, watcher: TableWatcher) -> None:
+        self._app = app
         self._client = client
         self._watcher = watcher
         self._table = watcher.table
         self._checked_changes: dict[int, int] = {}
         self._marking = asyncio.Lock()
+        self._is_finalized, self._is_finalized_at = False, -1
 
     @property
-    def format(self) -> int:
-        """The highest format that :meth:`require` has enabled in this process."""
-        return max(self._checked_changes, default=1)
-
-    @property
-    def is_newest(self) -> bool:
-        """Whether any worker has enabled the newest format, and no older worker runs."""
-        table = self._table
-        if self.format < NEWEST_FORMAT and table.format == NEWEST_FORMAT:
-            self._check(NEWEST_FORMAT)
-        return self.format == NEWEST_FORMAT
+    def has_erasing_format(self) -> bool:
+        """Whether any worker has enabled format 3, and no older worker ran then."""
+        if ERASING_FORMAT not in self._checked_changes and self._table.format >= ERASING_FORMAT:
+            self._check(ERASING_FORMAT)
+        return ERASING_FORMAT in self._checked_changes
 
     @property
     def is_finalized(self) -> bool:
-        """See :class:`Formats`."""
-        return True
-
-    async def require_finalized(self, feature: str) -> None:
-        """See :class:`Formats`."""
+        """See :class:`Formats`. It is false again while an older worker runs that has only components of its own."""
+        table = self._table
+        if self._is_finalized_at != table.placement_changes:
+            self._is_finalized, self._is_finalized_at = table.is_finalized, table.placement_changes
+        return self._is_finalized
 
     @property
     def releases_receipts(self) -> bool:
@@ -104,8 +105,7 @@ class FormatGuard:
     def _check(self, format: int) -> tuple[list[str], list[str]]:
         """Return the workers and the components that keep a format from being enabled."""
         table = self._table
-        older = sorted(worker.name for worker in table.workers.values() if worker.format < format)
-        unmarked = [name for name in table.declarations if table.marked.get(name, 1) < format]
+        older, unmarked = table.older_workers(format), table.unmarked(format)
         if not (older or unmarked):
             self._checked_changes[format] = table.placement_changes
         return older, unmarked
@@ -134,9 +134,51 @@ class FormatGuard:
 
     async def release_receipts(self) -> None:
         """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
-        await self.require("releasing receipts", NEWEST_FORMAT)
+        await self.require("releasing receipts", ERASING_FORMAT)
         async with self._marking:
             if self._table.receipts != RELEASED:
                 await commit_with_reserve(self._client.transaction().then(op.put(RECEIPTS, RELEASED)))
             while self._table.receipts != RELEASED:
                 await self._watcher.change(POLL_SECONDS)
+
+    # Finalizing
+
+    async def require_finalized(self, feature: str) -> None:
+        """See :class:`Formats`."""
+        if self.is_finalized:
+            return
+        # The table may not show a request that has just been made.
+        if not self._table.is_finalize_requested and await self._client.get(FINALIZE) is None:
+            raise Unsupported(
+                f"{feature} needs a finalized app: run `quorate app finalize {self._app}`, after which the app cannot "
+                "go back to Quorate 0.3"
+            )
+        if older := await self.finish_finalizing():
+            raise Unsupported(
+                f"{feature} needs a finalized app, and {self._app} still waits for its older workers: upgrade or stop "
+                f"{', '.join(older)}"
+            )
+
+    async def finalize(self) -> list[str]:
+        """Finalize the app, for an operator or for a program that declares a feature of the newest format.
+
+        Returns the older workers that have to leave first, without waiting for them. A worker then does the rest.
+        """
+        if not self._table.has_finalize_row:
+            await commit_with_reserve(self._client.transaction().then(op.put(FINALIZE, b"")))
+        return await self.finish_finalizing()
+
+    async def finish_finalizing(self) -> list[str]:
+        """Carry out a stored request to finalize, or return the older workers that prevent it."""
+        table = self._table
+        while not table.is_finalize_requested:
+            await self._watcher.change(POLL_SECONDS)
+        try:
+            await self.require("finalizing", RUNS_FORMAT)
+            if not table.receipts:  # a new app releases them with its first message
+                await self.release_receipts()
+        except Unsupported:
+            if older := table.older_workers(RUNS_FORMAT):
+                return older
+            raise
+        return []

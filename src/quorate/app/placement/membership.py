@@ -23,12 +23,14 @@ from quorate.app.core.records.slots import Claim, Declaration, SlotId, claim_key
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
+    ERASING_FORMAT,
+    FINALIZE,
     FORMAT,
     NEW_APP,
-    NEWEST_FORMAT,
     PLANS,
     RECEIPTS,
     RELEASED,
+    RUNS_FORMAT,
     WORKERS,
     Worker,
     component_key,
@@ -58,6 +60,8 @@ SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
 NAMES_MAX: Final = 1000
 """How many workers of one node can get a numbered name."""
+FINALIZES_NEW_APPS: Final = True
+"""Tests turn this off to get an app as Quorate 0.3 creates it."""
 
 AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 """See :meth:`Caller.hand_over`."""
@@ -182,13 +186,18 @@ class Membership:
         key = WORKERS + worker.name
         table = self._watcher.table
         new = {name: declaration for name, declaration in self._declarations.items() if name not in table.declarations}
+        writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
         format = max(table.format, FORMAT if self._excludes_older else 1)
         if table.receipts == RELEASED:  # all marked components may have been removed
-            format = NEWEST_FORMAT
-        writes = [op.put(key, msgspec.json.encode(worker), owned=True)]
-        writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]
+            format = max(format, ERASING_FORMAT)
+        if table.is_finalized:
+            format = RUNS_FORMAT
         if new and not (table.declarations or table.receipts):
             writes.append(op.put(RECEIPTS, NEW_APP))
+            if FINALIZES_NEW_APPS and not table.older_workers(RUNS_FORMAT):
+                writes.append(op.put(FINALIZE, b""))
+                format = RUNS_FORMAT
+        writes += [put_declaration(name, declaration, format) for name, declaration in new.items()]
         if_free = self._client.transaction().when(op.missing(key), *(op.missing(component_key(name)) for name in new))
         try:
             committed = await commit_with_reserve(if_free.then(*writes).otherwise(op.get(key)), session=session)

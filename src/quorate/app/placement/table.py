@@ -10,11 +10,13 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/drains/<worker>                a worker that has to hand over all its slots
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
+    live/finalize                       empty; the app is finalized, or will be when its older workers have left
     live/imported                       when the state was last imported, in seconds since 1970
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -28,11 +30,14 @@ __all__ = ["LIVE", "Table", "Worker", "component_key"]
 
 FORMAT: Final = 2
 """The format version of stored state and calls that messages, maps and operator requests require."""
-NEWEST_FORMAT: Final = 3
-"""The version that this worker understands. Erasing, expiry and indexes need it."""
+ERASING_FORMAT: Final = 3
+"""The version that erasing, expiry, indexes and workflows need."""
 RUNS_FORMAT: Final = 4
-"""The version that repairs of runs, the present meaning of a cancel, and attempts that outlast a move need."""
-RELEASES: Final = {2: "0.2", 3: "0.3"}
+"""The version that repairs of runs, the present meaning of a cancel, and attempts that outlast a move need.
+
+It is the newest one, and only a finalized app uses it.
+"""
+RELEASES: Final = {2: "0.2", 3: "0.3", 4: "0.4"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items()}
 """Appended to the stored kind of a component that older workers must not host; see formats.py."""
@@ -52,6 +57,7 @@ CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
+FINALIZE: Final = "live/finalize"
 RECEIPTS: Final = "live/receipts"
 NEW_APP: Final = b"new"
 RELEASED: Final = b"released"
@@ -97,8 +103,29 @@ def component_key(component: str) -> str:
 
 def put_declaration(component: str, declaration: Declaration, format: int) -> op.Operation[Any]:
     """Return the write of a component's row, with the marker that keeps out workers of a lower format."""
-    marked = Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots)
-    return op.put(component_key(component), msgspec.json.encode(marked))
+    return op.put(component_key(component), msgspec.json.encode(_with_marker(declaration, format)))
+
+
+def for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
+    """Return declarations as a database records them. It has only the marker of a finalized app, for ``adopt``."""
+    format = format if format == RUNS_FORMAT else 1
+    return {name: _with_marker(declaration, format) for name, declaration in components.items()}
+
+
+def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, Declaration], int]:
+    """Return stored declarations as a program makes them, and the highest format that their markers name."""
+    plain, highest = {}, 1
+    for name, declaration in components.items():
+        kind = declaration.kind
+        for format, marker in MARKERS.items():  # a command of an older release appends its marker to a later one
+            if marker in kind:
+                kind, highest = kind.replace(marker, ""), max(highest, format)
+        plain[name] = Declaration(kind, declaration.slots)
+    return plain, highest
+
+
+def _with_marker(declaration: Declaration, format: int) -> Declaration:
+    return Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots)
 
 
 class Table:
@@ -110,6 +137,7 @@ class Table:
         self.declarations: dict[str, Declaration] = {}
         self.marked: dict[str, int] = {}
         """The format of each component whose declaration has a marker."""
+        self.has_finalize_row = False
         self.receipts = b""
         self.imported_at = 0.0
         self.plans: dict[str, SlotMap] = {}
@@ -127,6 +155,24 @@ class Table:
     def format(self) -> int:
         """The highest format that a marker names."""
         return max(self.marked.values(), default=1)
+
+    @property
+    def is_finalize_requested(self) -> bool:
+        """Whether the app is finalized or will be. A copy that an older command has made has only the markers."""
+        return self.has_finalize_row or self.format == RUNS_FORMAT
+
+    @property
+    def is_finalized(self) -> bool:
+        """Whether no worker of Quorate 0.3 or earlier runs, or can start with one of these components."""
+        return self.is_finalize_requested and not (self.older_workers(RUNS_FORMAT) or self.unmarked(RUNS_FORMAT))
+
+    def older_workers(self, format: int) -> list[str]:
+        """Return the names of the workers that do not understand a format."""
+        return sorted(worker.name for worker in self.workers.values() if worker.format < format)
+
+    def unmarked(self, format: int) -> list[str]:
+        """Return the components with which a worker that does not understand a format could start."""
+        return [name for name in self.declarations if self.marked.get(name, 1) < format]
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
@@ -160,13 +206,14 @@ class Table:
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
         elif name.startswith(COMPONENTS):
-            component, stored = name[len(COMPONENTS) :], _declaration_decoder.decode(value)
-            kind = stored.kind
+            component = name[len(COMPONENTS) :]
+            plain, format = without_markers({component: _declaration_decoder.decode(value)})
+            self.declarations.update(plain)
             self.marked.pop(component, None)
-            for format, marker in MARKERS.items():  # a command of Quorate 0.2 appends its marker to a later one
-                if marker in kind:
-                    kind, self.marked[component] = kind.replace(marker, ""), format
-            self.declarations[component] = Declaration(kind, stored.slots)
+            if format in MARKERS:
+                self.marked[component] = format
+        elif name == FINALIZE:
+            self.has_finalize_row = True
         elif name == RECEIPTS:
             self.receipts = value
         elif name == IMPORTED:
@@ -195,6 +242,8 @@ class Table:
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
             self.marked.pop(name[len(COMPONENTS) :], None)
+        elif name == FINALIZE:
+            self.has_finalize_row = False
         elif name == RECEIPTS:
             self.receipts = b""
         elif name.startswith(CORDONS):

@@ -54,7 +54,7 @@ class Formats(Protocol):
     """The features that are enabled in an app, so that no worker can misread them; see ``placement/formats.py``."""
 
     @property
-    def is_newest(self) -> bool:
+    def has_erasing_format(self) -> bool:
         """Whether heads of format 3 may be written."""
 
     @property
@@ -289,9 +289,9 @@ class KeyState(BaseKeyState):
     def _add_fields(self, changes: Changes) -> None:
         """Add the time of a write, and the series of a key's first message."""
         storage = self.slot.storage
-        is_newest = storage.formats.is_newest
-        note_write(changes, self.latest, self.slot.expire if is_newest else None, storage.clock.now())
-        if is_newest and changes.messages and not self.latest.sent:
+        has_erasing_format = storage.formats.has_erasing_format
+        note_write(changes, self.latest, self.slot.expire if has_erasing_format else None, storage.clock.now())
+        if has_erasing_format and changes.messages and not self.latest.sent:
             changes.fields["series"] = secrets.randbits(62) + 1
 
     def _bundle(self, head: Head, changes: Changes) -> Batch:

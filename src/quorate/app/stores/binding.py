@@ -110,7 +110,13 @@ class Binding(NamedTuple):
     app: str
     record: StoreRecord
     failover: FailoverGuard | None = None
-    """Set only if the store is a database."""
+    catalog: Catalog | None = None
+    """These two are set only if the store is a database."""
+
+    async def mark(self, marker: str) -> None:
+        """Record a marker in the database, if the store is one; see :meth:`Catalog.mark`."""
+        if self.catalog is not None:
+            await self.catalog.mark(self.record.cluster, marker)
 
     def on_went_back(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` whenever the database has lost commits of this worker.
@@ -170,7 +176,7 @@ async def open_store(
             await postgres.continuity.attach(failover.follow)
             if registration.components != declarations or not registration.is_complete:
                 await catalog.declare(record.cluster, declarations)
-            yield Binding(postgres, client, app, record, failover)
+            yield Binding(postgres, client, app, record, failover, catalog)
         finally:
             await postgres.close()
 

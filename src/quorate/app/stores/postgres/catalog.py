@@ -157,6 +157,15 @@ class Catalog:
             self.app, cluster, msgspec.json.encode(components).decode(),
         )  # fmt: skip
 
+    async def mark(self, cluster: str, marker: str) -> None:
+        """Append a marker to the kind of each recorded component, unless they have it. A new cluster inherits it."""
+        marked = "jsonb_object_agg(key, value || jsonb_build_object('kind', (value ->> 'kind') || $3::text))"
+        await self._database.fetch(
+            f"UPDATE {{schema}}.quorate_apps SET components = coalesce((SELECT {marked} FROM jsonb_each(components)), "
+            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $3) = 0",
+            self.app, cluster, marker,
+        )  # fmt: skip
+
     async def highest_epoch(self, registration: Registration) -> int:
         """Return the highest epoch at which a slot was taken, or 0."""
         query = "SELECT max(epoch) FROM {schema}.quorate_slots WHERE app = $1"

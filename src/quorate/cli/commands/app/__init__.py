@@ -9,7 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, find, jobs, run, runs
+from quorate.cli.commands.app import call, finalize, find, jobs, run, runs
 from quorate.cli.commands.app.erase import ERASE_COMMANDS
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
@@ -29,6 +29,7 @@ __all__ = ["app"]
         *STATE_COMMANDS,
         find.find,
         *ERASE_COMMANDS,
+        finalize.finalize,
         *TRANSFER_COMMANDS,
     ]
 )

@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.receipts import Released
     from quorate.app.state.store import Address
 
-__all__ = ["ERASE_COMMANDS"]
+__all__ = ["ERASE_COMMANDS", "report_kept_receipts", "yes_option"]
 
 yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -85,9 +85,14 @@ def release_receipts(yes: bool, store: str, as_json: bool, **target: Any) -> Non
     if untouched is not None:
         text = f"receipts are released from now on; older ones stay in {untouched}, which this command cannot read"
     elif kept:
-        advice = "The kept ones belong to daemons, or to keys that were in use or have no worker: repeat this later."
-        click.echo(advice, err=True)
+        report_kept_receipts()
     report_done(as_json, text, released=released, kept=kept)
+
+
+def report_kept_receipts() -> None:
+    """Explain why some older receipts were not released."""
+    advice = "The kept ones belong to daemons, or to keys that were in use or have no worker: repeat this later."
+    click.echo(advice, err=True)
 
 
 ERASE_COMMANDS: Final = (erase, release_receipts)

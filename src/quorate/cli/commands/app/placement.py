@@ -68,12 +68,21 @@ async def _statuses(name: str | None, url: str | None, timeout: float) -> list[d
     return documents
 
 
+def _finalized(document: dict[str, Any]) -> str:
+    if document["finalized"]:
+        return "yes"
+    if document["finalize_waits_for"] is None:
+        return f"no; `quorate app finalize {document['name']}` gives up the rollback to Quorate 0.3"
+    return f"not yet; waiting for {', '.join(document['finalize_waits_for']) or 'a worker of this release'}"
+
+
 def _show_status(document: dict[str, Any]) -> None:
     out = console()
     out.print(f"app {visible(document['name'])}: {document['health']['status']}")
     for reason in document["health"]["reasons"]:
         out.print(f"  {visible(reason['text'])}")
     out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
+    out.print(f"finalized: {visible(_finalized(document))}")
     rows = [
         [
             visible(row["name"]), visible(row["node"]), visible(row["zone"] or ""), visible(row["address"]),

@@ -1,0 +1,36 @@
+"""Finalizes an app for an operator; see ``placement/formats.py``."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from quorate.app.admin.connection import Admin
+from quorate.app.admin.receipts import Released, release_receipts
+from quorate.app.placement.formats import FormatGuard
+from quorate.app.placement.table import ERASING_FORMAT, MARKERS, RUNS_FORMAT
+from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog
+
+__all__ = ["Finalized", "finalize"]
+
+
+class Finalized(NamedTuple):
+    """The older workers that still have to leave, and the older receipts, unless a worker of Quorate 0.2 needs them."""
+
+    waiting_for: list[str]
+    receipts: Released | None
+
+
+async def finalize(admin: Admin, url: str) -> Finalized:
+    """Finalize an app now, or when its older workers have left. Nothing changes if ``url`` is not the app's store."""
+    record = await StoreRecord.read(admin.client)
+    record.check_finished(admin.name)
+    is_database = record.identity != CLUSTER and not record.is_custom
+    with open_catalog(admin.name, url if is_database else CLUSTER) as catalog:
+        if catalog is not None:
+            await record.open_rows(catalog)
+        elif is_database:
+            raise record.other_store(admin.name)
+        older = await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
+        if catalog is not None and not older:  # there may be no worker to do it
+            await catalog.mark(record.cluster, MARKERS[RUNS_FORMAT])
+    return Finalized(older, None if admin.table.older_workers(ERASING_FORMAT) else await release_receipts(admin, url))
