@@ -15,7 +15,11 @@ from app.support.fault_rig import PATIENCE, Link, until
 from quorate import CallFailed, Unsupported
 
 OLD_PYTHON = os.environ.get("QUORATE_0F045D3_PYTHON")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_0F045D3_PYTHON is not set")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_0F045D3_PYTHON is not set"),
+    pytest.mark.usefixtures("not_finalized"),
+]
 
 FEATURES = {
     "map": lambda key: Account.at(key, timeout=PATIENCE).book("b1", 5),

@@ -41,7 +41,9 @@ def test_erase_comes_after_the_last_write_of_the_instance_and_rejects_bad_input(
 
 
 @on_every_store
-def test_upgraded_app_releases_receipts_only_after_the_command(shell, worker, store, impatient, monkeypatch):
+def test_upgraded_app_releases_receipts_only_after_the_command(
+    not_finalized, shell, worker, store, impatient, monkeypatch
+):
     monkeypatch.setattr(receipts, "RELEASE_SECONDS", 0.01)
     monkeypatch.setattr(receipts, "WAITING_SECONDS", 0.01)
     running = worker._reconnect()
@@ -70,7 +72,7 @@ def test_upgraded_app_releases_receipts_only_after_the_command(shell, worker, st
     assert shell.json(f"release-receipts bank -y --store {store}")["released"] == 0
 
 
-def test_import_keeps_the_marker_and_the_release_of_receipts_and_counts_as_a_write(shell, url, tmp_path):
+def test_import_keeps_the_marker_and_the_release_of_receipts_and_counts_as_a_write(not_finalized, shell, url, tmp_path):
     with SyncRunning(lambda: app.run(url)) as worker:
         worker.call(Account.at("anna").pay("ben", 1))
     shell.run("export bank", str(tmp_path / "bank"))

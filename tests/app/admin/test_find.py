@@ -100,7 +100,7 @@ def test_operators_repair_misfits_and_their_changes_update_indexes(url, store, s
 
 
 @on_every_store
-def test_import_and_migrate_never_leave_an_index_incomplete(url, store, shell, tmp_path):
+def test_import_and_migrate_never_leave_an_index_incomplete(not_finalized, url, store, shell, tmp_path):
     def check(store, slots, expected):
         with serve(url, store, 0, slots, by_customer=by_customer) as (running, order):
             assert running.call(eventually(lambda: keys_of(order.by_customer.find("7")))) == expected
@@ -225,7 +225,7 @@ def test_app_is_listed_although_its_first_row_is_not_text(url, shell):
         assert "orders" in shell.run("status", code=None).stdout
 
 
-def test_export_by_the_old_command_can_be_imported(url, shell, tmp_path):
+def test_export_by_the_old_command_can_be_imported(not_finalized, url, shell, tmp_path):
     """That command copies the marker of format 3 into the kinds, and knows no index rows."""
     with serve(url, "cluster", 4, by_customer=by_customer):
         wait_for_builds(shell, "complete")

@@ -57,7 +57,7 @@ async def has_once(customer, key, id):
 @on_every_store
 @pytest.mark.parametrize("creator", ["old", "new"])
 @in_event_loop
-async def test_app_can_roll_back_until_an_operator_releases_receipts(url, store, creator, monkeypatch):
+async def test_app_can_roll_back_until_an_operator_releases_receipts(not_finalized, url, store, creator, monkeypatch):
     monkeypatch.setattr(receipts, "RELEASE_SECONDS", 0.05)
     app, customer, _ = erasure_app.declare()
     shell, command = Shell(url), f"release-receipts customers -y --store {store}"

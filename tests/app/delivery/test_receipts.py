@@ -139,7 +139,7 @@ async def test_recreated_sender_is_heard_although_its_clock_is_behind():
 
 
 @in_event_loop
-async def test_new_app_is_marked_by_its_first_message():
+async def test_app_that_the_last_release_has_created_is_marked_by_its_first_message(not_finalized):
     app, customer, _ = declare()
     async with run_app(app) as rig:
         table = rig.running.watcher.table
@@ -205,7 +205,7 @@ async def test_rows_of_a_daemon_end_after_its_worker_has_gone_for_good(monkeypat
 
 
 @in_event_loop
-async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts():
+async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts(not_finalized):
     app, customer, _ = declare()
     async with run_app(app) as rig:
         await customer.at("anna").pay("ben", "1")

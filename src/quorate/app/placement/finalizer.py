@@ -32,7 +32,7 @@ class Finalizer:
         self._handled_changes = -1
         self._is_in_store = False
         self._reported: list[str] | None = [] if table.is_finalized or not table.declarations else None
-        """The older workers as the log last named them. An empty list stands for a finalized app."""
+        """The older workers as the log last named them. It is empty for a finalized or new app."""
         watcher.listen(self._notice)
 
     def _notice(self) -> None:
@@ -44,6 +44,7 @@ class Finalizer:
         table, app = self._table, self._binding.app
         self._handled_changes = table.placement_changes
         if not table.is_finalize_requested:
+            self._reported = None
             return math.inf
         try:
             older = await self._guard.finish_finalizing()
