@@ -34,13 +34,13 @@ from quorate.app.model.functions import now, wait
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
-from quorate.app.model.retry import Retry
+from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
-from quorate.app.workflows.workflow import Workflow, step, step_id
+from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
 __all__ = [
@@ -49,6 +49,7 @@ __all__ = [
     "Canceled",
     "Component",
     "Feed",
+    "GiveUp",
     "Index",
     "IndexNotReady",
     "IndexStore",
@@ -56,6 +57,7 @@ __all__ = [
     "NoSuchRun",
     "Proceed",
     "Retry",
+    "RetryAfter",
     "Run",
     "RunEnded",
     "Running",
@@ -66,6 +68,7 @@ __all__ = [
     "Workflow",
     "WorkflowHandle",
     "WorkflowStatus",
+    "attempt",
     "call",
     "cast",
     "headers",
