@@ -26,7 +26,7 @@ from fastapi import Body, FastAPI, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
 from provider import Provider
 
-from quorate import InvalidArgument
+from quorate import InvalidArgument, RunEnded
 
 Name = Annotated[str, Path(max_length=60)]
 
@@ -85,7 +85,7 @@ async def approve(id: Name, is_approved: Annotated[bool, Body(embed=True)]) -> N
 
 @api.post("/webhooks/payments")
 async def webhook(payment: Payment) -> None:
-    with suppress(InvalidArgument):  # the run has ended, and has shipped the order or voided the charge
+    with suppress(RunEnded):  # the run has shipped the order or voided the charge
         await Checkout.at(payment.order).signal(Checkout.paid, payment, idempotency_key=payment.id)
 
 
