@@ -168,8 +168,12 @@ def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
     session.run("python", "-m", "pip", "install", "celery", "basedpyright")
     session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
-    with installed_release(session, "0f045d3") as first, installed_release(session, "fb1f381") as second:
-        run_tests(session, "-m", "slow", *session.posargs, QUORATE_0F045D3_PYTHON=first, QUORATE_FB1F381_PYTHON=second)
+    with contextlib.ExitStack() as stack:
+        pythons = {
+            f"QUORATE_{release.upper()}_PYTHON": stack.enter_context(installed_release(session, release))
+            for release in ("0f045d3", "fb1f381", "735118fa")
+        }
+        run_tests(session, "-m", "slow", *session.posargs, **pythons)
 
 
 @stage
