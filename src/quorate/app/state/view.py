@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core._core import MUST_WAIT, BaseStateView
-from quorate.app.core.records.call_id import CallId
+from quorate.app.core._core import MUST_WAIT, BaseInvocation, BaseStateView
+from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.head import Result
 from quorate.app.core.records.messages import StoredMessage
@@ -261,7 +261,32 @@ class StateView(BaseStateView, State):
     # Transactions
 
     def _find_stored(self, call_id: CallId) -> Awaitable[msgspec.Raw | None]:
+        scopes, invocation = self.definition.key_scopes, current.get()
+        has_key = not (call_id.number or call_id.is_for_message or "/" in call_id.caller)
+        if scopes and has_key and isinstance(invocation, BaseInvocation) and invocation.name in scopes:
+            arguments = invocation.method.decode_arguments(invocation.call.arguments)
+            return self._find_in_scope(call_id, scopes[invocation.name](*arguments))
         return find_result(self.key, call_id)
+
+    async def _find_in_scope(self, call_id: CallId, scope: str) -> msgspec.Raw | None:
+        """Return the result for an ``idempotency_key`` within a scope, or set the id under which it will be kept.
+
+        Until the app is finalized, results are kept without their scope, where workers of Quorate 0.3 look for them.
+        Such a result does not tell its scope, so it counts only for a call with the same arguments afterward.
+        """
+        scoped, conflict = msgspec.structs.replace(call_id, caller=fingerprint(call_id.caller, scope)), None
+        try:
+            result = await find_result(self.key, call_id)
+        except InvalidArgument as error:
+            result, conflict = None, error
+        if result is None:
+            result = await find_result(self.key, scoped)
+        if result is None and self.key.slot.storage.formats.is_finalized:
+            call_id.caller = scoped.caller
+        elif result is None and conflict is not None:
+            command = f"quorate app finalize {self.definition.app.name}"
+            raise InvalidArgument(f"{conflict}. Different signals can share a key only after `{command}`")
+        return result
 
     def _keep_apart(self, changes: Changes, result: Result) -> None:
         changes.add(result_entry(result))

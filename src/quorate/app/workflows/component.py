@@ -352,6 +352,7 @@ def define_workflow(
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )
+    definition.key_scopes["signal"] = lambda signal, value: signal.name
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
     cls.__quorate__ = definition
     return definition
