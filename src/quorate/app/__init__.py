@@ -40,6 +40,7 @@ from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
+from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.workflow import Workflow, step, step_id
 from quorate.errors import Canceled, StepFailed, WaitTimeout
 
@@ -67,6 +68,8 @@ __all__ = [
     "call",
     "cast",
     "headers",
+    "is_replaying",
+    "logger",
     "now",
     "read",
     "step",

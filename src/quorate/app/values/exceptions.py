@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import enum
 import functools
@@ -45,7 +46,7 @@ from quorate.errors import (
 )
 from quorate.limits import VALUE_BYTES_MAX
 
-__all__ = ["Exceptions", "is_prevention"]
+__all__ = ["Exceptions", "is_prevention", "members_of"]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The attributes of a declared exception must fit into one reply with its message, and with those of a nested call."""
@@ -60,6 +61,12 @@ _NO_TEXT: Final = "(its __str__ raised too)"
 _log = logging.getLogger("quorate.app")
 
 
+def members_of(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the members of an exception group, and nothing for any other exception."""
+    home = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
+    return cast(Any, error).exceptions if isinstance(error, getattr(home, "BaseExceptionGroup", ())) else ()
+
+
 def is_prevention(error: BaseException) -> bool:
     """Return whether user code was prevented from doing its work, as by an outage, rather than failing itself.
 
@@ -68,8 +75,8 @@ def is_prevention(error: BaseException) -> bool:
     """
     if isinstance(error, CallFailed):  # of a nested call
         return error._is_prevented or not error._has_run
-    if any(cls.__name__ == "BaseExceptionGroup" for cls in type(error).__mro__):  # Python 3.10 has only a backport
-        return all(map(is_prevention, cast(Any, error).exceptions))
+    if members := members_of(error):
+        return all(map(is_prevention, members))
     if not (_is_outage(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
     if isinstance(error, QuorateError) and error._is_from_store:  # a store may be the user's own code

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from quorate.app.state.runs import RunHead
-from quorate.app.values.exceptions import Exceptions
+from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
@@ -72,12 +72,6 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, error: BaseException, exceptions: Exceptions) -> Error | None:
         """Return the stored form of an exception that may end a run, or None for a bug."""
-        if (
-            isinstance(members := getattr(error, "exceptions", None), tuple)
-            and "ExceptionGroup" in type(error).__name__
-        ):
-            errors = [cls.of(member, exceptions) for member in members]
-            return None if None in errors else errors[0]
         if isinstance(error, StepFailed):
             return cls("StepFailed", shorten(str(error)), error.type, shorten(error.text))
         if isinstance(error, (WaitTimeout, Canceled)):
@@ -85,7 +79,8 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
         if declared := exceptions.encode(error):
             name, text = type(error).__name__, shorten(exceptions.text_of(error))
             return cls("declared", f"{name}: {text}", name, text, declared)
-        return None
+        errors = [cls.of(member, exceptions) for member in members_of(error)]
+        return errors[0] if errors and None not in errors else None
 
     def restore(self, exceptions: Exceptions) -> Exception:
         """Return the exception. A declared one whose class this process does not know becomes CallFailed."""

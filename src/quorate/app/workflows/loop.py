@@ -1,4 +1,4 @@
-"""The event loop of one run. It has no I/O and no timers, so its tasks depend only on the outcomes that they get.
+"""The event loop of one run. It has no I/O and no clock, so its tasks depend only on the outcomes that they get.
 
 Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio work in it as they do anywhere.
 """
@@ -12,28 +12,46 @@ import logging
 import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, final
 
+from quorate.app.values.exceptions import members_of
 from quorate.errors import Canceled
 
-__all__ = ["RunLoop"]
+__all__ = ["RunLoop", "Watcher", "creator_of", "is_cancellation"]
 
 CALLBACKS_MAX: Final = 200_000
 """The most callbacks between two outcomes. Code that polls with ``asyncio.sleep(0)`` would block its worker."""
-_WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
 _FOREIGN: Final = (
     "add_reader", "add_writer", "create_connection", "create_datagram_endpoint", "create_server",
     "create_unix_connection", "getaddrinfo", "getnameinfo", "run_in_executor", "sock_accept", "sock_connect",
     "sock_recv", "sock_recv_into", "sock_sendall", "subprocess_exec", "subprocess_shell",
 )  # fmt: skip
 
+Watcher: TypeAlias = Callable[[asyncio.Task[Any], tuple[Any, ...]], tuple[Any, ...]]
+"""Is told that a task will be resumed, and returns the arguments for that: none, or the future that it has awaited."""
+
 _log = logging.getLogger("quorate.app")
+
+
+def is_cancellation(error: BaseException | None) -> bool:
+    """Return whether an error is a cancel of any kind, or a group of only those."""
+    if error is not None and (members := members_of(error)):
+        return all(map(is_cancellation, members))
+    return isinstance(error, (Canceled, asyncio.CancelledError))
+
+
+def creator_of(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
+    """Return the task that has created another one, if there was one."""
+    return task.creator if isinstance(task, _Task) else None
 
 
 @final
 class _Task(asyncio.Task[Any]):
     """A task with the same hash in each replay. ``TaskGroup`` and ``wait`` keep their tasks in sets."""
+
+    creator: asyncio.Task[Any] | None = None
+    is_clean_up = False
 
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self._number = number
@@ -45,17 +63,31 @@ class _Task(asyncio.Task[Any]):
 
 @final
 class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
-    """Runs callbacks only inside :meth:`drain`. ``refuse`` is told why the code cannot be replayed.
+    """Runs callbacks only inside :meth:`drain`. ``start_timer`` makes the timers, and ``refuse`` is told why the code
+    cannot be replayed.
 
     A refused await never ends. An exception could be caught in a loop, which would block the worker.
     """
 
-    def __init__(self, outer: asyncio.AbstractEventLoop, refuse: Callable[[str], object], seed: int) -> None:
+    def __init__(
+        self,
+        outer: asyncio.AbstractEventLoop,
+        refuse: Callable[[str], object],
+        start_timer: Callable[..., asyncio.TimerHandle],
+        seed: int,
+    ) -> None:
         self.tasks: Final[dict[asyncio.Task[Any], None]] = {}
         """The unfinished tasks, in the order of their creation."""
         self.now = 0.0
-        self.is_draining = self.is_quiet = False
+        self.failed: Final[list[asyncio.Task[Any]]] = []
+        """The tasks that have ended with an exception which nothing had asked for by then."""
+        self.watchers: Final[list[Watcher]] = []
+        self.is_draining = self.is_quiet = self.tracks_clean_up = False
         self.refuse = refuse
+        self._start_timer: Callable[..., asyncio.TimerHandle] | None = start_timer
+        self._outer_error: BaseException | None = None
+        self._interrupted: list[tuple[int, asyncio.Handle]] | None = None
+        """The callbacks of canceled futures that have yet to be sorted; see :meth:`get_task_factory`."""
         self._outer = outer
         self._numbers = itertools.count(seed)
         """The hashes of tasks. They differ between runs, because asyncio keeps the tasks of all loops in one set."""
@@ -69,7 +101,7 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         asyncio._set_running_loop(self)
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(None, self._close_generator)
-        self.is_draining = True
+        self.is_draining, self._outer_error = True, sys.exc_info()[1]
         try:
             for _ in range(CALLBACKS_MAX):
                 if not ready:
@@ -82,21 +114,21 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
                     self.refuse(f"a task of run() raised {error!r}")
             self.refuse("run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead")
         finally:
-            self.is_draining = False
+            self.is_draining, self._outer_error = False, None
             sys.set_asyncgen_hooks(*hooks)
             asyncio._set_running_loop(outer)
             if task is not None:
                 _enter_task(outer, task)
 
-    def inner_waits(self) -> Iterator[asyncio.Future[Any]]:
-        """Yield the futures on which tasks wait in ``asyncio.wait``, in a queue, or for a lock or an event."""
-        for task in self.tasks:
-            awaited, module = task.get_coro(), None
-            while (frame := getattr(awaited, "cr_frame", None)) is not None:
-                awaited, module = awaited.cr_await, frame.f_globals.get("__name__")  # type: ignore[union-attr]
-            future = task._fut_waiter  # type: ignore[attr-defined]
-            if module in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
-                yield future
+    def is_cleaning_up(self) -> bool:
+        """Return whether the running code handles an exception, or is a task that such code made after a cancel."""
+        error, task = sys.exc_info()[1], asyncio.current_task(self)
+        return (error is not None and error is not self._outer_error) or (isinstance(task, _Task) and task.is_clean_up)
+
+    def close(self) -> None:
+        """Drop the references to the run, which has no tasks any more."""
+        self.refuse, self._start_timer = str, None
+        self.failed.clear()
 
     def _close_generator(self, generator: Any) -> None:
         """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
@@ -105,19 +137,54 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
 
     def call_soon(self, callback: Any, *arguments: Any, context: contextvars.Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         """Add a callback to the next :meth:`drain`."""
+        if self.watchers or self._interrupted is not None:
+            return self._call_watched(callback, arguments, context)
         handle = asyncio.Handle(callback, arguments, self, context)
         self._ready.append(handle)
         return handle
 
-    def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
-        """Refuse a timer."""
-        self.refuse(
-            "asyncio.sleep() and the timeouts of asyncio do not survive a crash: use self.sleep(), the timeout= of a "
-            "signal or a step, or asyncio.wait() with a task that runs self.sleep()"
-        )
-        return asyncio.TimerHandle(delay, callback, arguments, self, context)
+    def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
+        task = getattr(callback, "__self__", None)
+        is_interrupted = len(arguments) == 1 and isinstance(arguments[0], asyncio.Future) and arguments[0].cancelled()
+        if isinstance(task, asyncio.Task):
+            for watcher in tuple(self.watchers):
+                arguments = watcher(task, arguments)
+        handle = asyncio.Handle(callback, arguments, self, context)
+        if self._interrupted is None or not is_interrupted:
+            self._ready.append(handle)
+            return handle
+        if not self._interrupted:
+            self._ready.append(asyncio.Handle(self._sort_interrupted, (), self))
+        self._interrupted.append((hash(task) if isinstance(task, _Task) else -1, handle))
+        return handle
 
-    call_at = call_later  # type: ignore[assignment]
+    def _sort_interrupted(self) -> None:
+        interrupted, self._interrupted = self._interrupted or [], []
+        interrupted.sort(key=lambda pair: pair[0])
+        self._ready.extendleft(handle for _, handle in reversed(interrupted))
+
+    def get_task_factory(self) -> None:
+        """Return None. From now on, tasks that are canceled together resume in the order of their creation.
+
+        AnyIO asks before it starts a task. It cancels its scopes in the order of their addresses, so the steps of their
+        clean-up would get other numbers in each replay. Other runs keep the order that their journals depend on.
+        """
+        if self._interrupted is None:
+            self._interrupted = []
+
+    def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        """Start a durable timer, which counts from the last outcome."""
+        return self.call_at(self.now + delay, callback, *arguments, context=context)
+
+    def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        """Start a durable timer. ``when`` is in seconds since 1970, like :meth:`time`."""
+        if self._start_timer is None:
+            return asyncio.TimerHandle(when, callback, arguments, self, context)
+        return self._start_timer(when, callback, arguments, context)
+
+    def schedule(self, handle: asyncio.Handle) -> None:
+        """Add the callback of a timer to the next :meth:`drain`."""
+        self._ready.append(handle)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass
@@ -137,11 +204,18 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         task: asyncio.Task[Any]
         if self.tasks:
             task = _Task(next(self._numbers), coroutine, loop=self, **options)
+            task.creator = asyncio.current_task(self)
+            task.is_clean_up = self.tracks_clean_up and self.is_cleaning_up()
         else:  # the task of run() never shares a set with other tasks, and asyncio is faster with its own class
             task = asyncio.Task(coroutine, loop=self, **options)
         self.tasks[task] = None
-        task.add_done_callback(self.tasks.pop)
+        task.add_done_callback(self._remove_task)
         return task
+
+    def _remove_task(self, task: asyncio.Task[Any]) -> None:
+        del self.tasks[task]
+        if task._log_traceback and not self.is_quiet:
+            self.failed.append(task)
 
     def time(self) -> float:
         """Return the time of the last outcome."""
@@ -161,7 +235,7 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Log the error of a callback, or of a task that nothing has awaited."""
-        if not (self.is_quiet or isinstance(context.get("exception"), Canceled)):
+        if not (self.is_quiet or is_cancellation(context.get("exception"))):
             _log.warning("in a workflow: %s", context.get("message"), exc_info=context.get("exception"))
 
 

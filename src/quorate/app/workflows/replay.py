@@ -2,6 +2,13 @@
 
 Outcomes are delivered one at a time, and the code then runs until all its tasks wait. So the same outcomes in the same
 order lead to the same steps, whether they are new or come from the journal.
+
+::
+
+    running ──▶ ending ──▶ ended     run() returns, restarts, or raises an error that may end it
+      │           ▲
+      ▼           │ a cancel, if the fault is a bug behind the whole journal
+     stuck ───────┘
 """
 
 from __future__ import annotations
@@ -10,86 +17,58 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import decimal
 import inspect
 import sys
-import traceback
+import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from typing import Any, Final, NamedTuple, NoReturn, final
+from typing import Any, Final, NoReturn, final
 
 import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import target_of
-from quorate.app.core.records.call_id import fingerprint
-from quorate.app.core.records.slots import place_of
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
+from quorate.app.workflows.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
+from quorate.app.workflows.cancellation import Cancellation, cancel_awaits
 from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, shorten
 from quorate.app.workflows.loop import RunLoop
+from quorate.app.workflows.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.program import POLICY, Program, StepPolicy
-from quorate.errors import CallFailed, Canceled, QuorateError, RequestTimeout, WaitTimeout
+from quorate.app.workflows.steps import (
+    WAITS,
+    Ending,
+    Fault,
+    Step,
+    address_of,
+    different_arguments,
+    different_step,
+    is_workflow,
+    why_not_a_step,
+)
+from quorate.app.workflows.timers import Timers
+from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
-__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
+__all__ = [
+    "Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "replays",
+    "runtime_for_runs",
+]  # fmt: skip
 
 UNLOAD_ROUNDS: Final = 100
 """How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
-PATCHES_MAX: Final = 100
-_ADVICE: Final = "Deploy code that makes the same steps again, and put the change under `if self.patched(...)`"
+_WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
+replays: Final[weakref.WeakValueDictionary[str, Replay]] = weakref.WeakValueDictionary()
+"""The runs in memory by their incarnations, with which the ids of their steps begin."""
 _undead: Final[list[object]] = []
 """Tasks that ignore every cancellation. Freeing them would run their code in the context of some other invocation."""
 
 
-class Fault(NamedTuple):
-    """Why a run is stuck, and where."""
-
-    reason: str
-    line: str
-    error: BaseException | None = None
-
-
-class Ending(NamedTuple):
-    """How a run has ended: with a result, with an error, or with the input of a restart."""
-
-    value: bytes = b""
-    error: Error | None = None
-    is_restart: bool = False
-
-
 class _ResultTimeout(WaitTimeout, RequestTimeout):
     """``result(timeout=)`` raises the same class inside a run as elsewhere, and may end the run."""
-
-
-@final
-class Step:
-    """Something that the code awaits. ``key`` identifies it in the journal."""
-
-    __slots__ = (
-        "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
-        "method", "name", "policy", "position", "reference", "shape", "since", "source", "target", "until",
-    )  # fmt: skip
-
-    since: float
-    position: int
-    """How many outcomes the code had seen when it began the step."""
-    future: asyncio.Future[Any]
-    method: Method
-    policy: StepPolicy
-    reference: Reference
-
-    def __init__(self, kind: Kind, name: str, line: str, decode: Callable[[bytes], Any]) -> None:
-        self.kind = kind
-        self.name = self.target = name
-        self.line = line
-        self.decode = decode
-        self.arguments = self.digest = self.shape = b""
-        self.headers = current_headers.get()
-        self.key = self.source = ""
-        """``source`` is the signal, or the step that has asked a child for its outcome."""
-        self.until: float | None = None
-        self.is_abandoned = self.is_compensation = False
 
 
 @final
@@ -99,11 +78,6 @@ class RunContext(Context):
     __slots__ = ("replay",)
 
     replay: Replay
-
-
-def is_workflow(reference: Reference) -> bool:
-    """Return whether a reference leads to a run."""
-    return hasattr(reference.definition.cls, "__quorate_program__")
 
 
 @final
@@ -153,15 +127,16 @@ class Replay:
     ) -> None:
         self.program: Final = program
         self.id: Final = id
-        self.loop: Final = RunLoop(runtime.loop, self.refuse, int(record.incarnation[:12], 16))  # type: ignore[abstract]
+        seed = int(record.incarnation[:12], 16)
+        self.loop: Final = RunLoop(runtime.loop, self.refuse, self._start_timer, seed)  # type: ignore[abstract]
         self.steps: Final[dict[str, Step]] = {}
         self.waits: Final[dict[str, Step]] = {}
         self.changed: list[str] = []
         self.new_waits: list[Step] = []
         self.has_new_waits = self.is_ending = self.is_canceled = self.is_unloaded = False
         self.position = 0
-        self.patches: Final = dict.fromkeys(record.patches, True)
-        self.has_new_patches = False
+        self._patches: Final = Patches(self.loop, record)
+        self.patches: Final = self._patches.answers
         self.fault: Fault | None = None
         self.ending: Ending | None = None
         self.warning: Fault | None = None
@@ -171,6 +146,13 @@ class Replay:
         self._record = record
         self._stored = self._last_commit = -1
         """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
+        self._seen = -1
+        """The last position behind which the code has certainly run before."""
+        self._timers: Timers | None = None
+        self._cancellation: Cancellation | None = None
+        self._bug: Fault | None = None
+        """The exception of ``run``, unless the journal has more than the code has used."""
+        self._has_ended_tasks = False
         self._counts: dict[str, int] = {}
         self._begun = 0
         self._compensations: list[Step] = []
@@ -180,54 +162,98 @@ class Replay:
         self._settled: asyncio.Future[None] | None = None
         self._context = context = RunContext("run")
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
+        replays[record.incarnation] = self
 
     # For the driver
 
     @property
     def can_cancel_bug(self) -> bool:
         """Whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
-        return False
+        return self.fault is not None and self.fault is self._bug and not self.is_canceled
+
+    @property
+    def has_new_patches(self) -> bool:
+        """Whether :meth:`take_patches` has something new to store."""
+        return self._patches.has_changed
+
+    @has_new_patches.setter
+    def has_new_patches(self, has_changed: bool) -> None:
+        self._patches.has_changed = has_changed
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the code that runs now has run before, or runs only to be unloaded."""
+        return self.position <= self._seen or self.is_unloaded
 
     def take_patches(self) -> dict[str, Any]:
         """Return the fields of the record that have the patches, which must be durable before the next step starts."""
-        self.has_new_patches = False
-        return {"patches": tuple(name for name, is_new in self.patches.items() if is_new)}
+        return self._patches.take()
+
+    def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
+        """Return the entry to store for a pending cancel. If it ends a bug, it also says how far the code has come."""
+        entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
+        if cancels_tasks and self.can_cancel_bug:
+            entry.value = msgspec.msgpack.encode(self._progress())
+        return entry
 
     def begin(self, input: JournalEntry) -> None:
-        """Run the code until it first waits."""
-
-        def start() -> None:
-            current.set(self._context)
-            current_headers.set(self._record.headers)
-            self._main = self.loop.create_task(self._run(input.value))
-
+        """Run the code until it first waits. It inherits only the decimal context of the caller."""
         self.loop.now = input.started
-        contextvars.Context().run(start)
+        self._start_main(self._run(input.value))
         self._drain()
 
-    def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry]) -> Iterator[None]:
-        """Start the run, and deliver the stored outcomes. Yields after each, so that the caller can do other work."""
+    def _start_main(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        def start(numbers: decimal.Context) -> None:
+            current.set(self._context)
+            current_headers.set(self._record.headers)
+            decimal.setcontext(numbers)
+            self.program.extensions.resume(self._record.headers)
+            self._main = self.loop.create_task(coroutine)
+
+        contextvars.Context().run(start, decimal.getcontext().copy())
+
+    def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[None]:
+        """Start the run, and deliver the stored outcomes. Yields after each, so that the caller can do other work.
+
+        The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
+        """
         outcomes = sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
         self._stored = outcomes[-1][1].position if outcomes else 0
         self._last_commit = max((entry.position for _, entry in outcomes if not entry.shares_commit), default=0)
+        self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
         self.begin(input)
         for key, entry in outcomes:
-            if self.fault is not None:
+            is_next = entry.shares_commit or (entry.kind == "cancel" and entry.cancels_tasks)
+            if self.fault is not None and not (self.can_cancel_bug and is_next):
+                self._bug = None
                 return
             self.deliver(key, entry)
             yield
         for key, entry in entries.items():
             if entry.kind == "call" and not entry.position:  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
+            elif entry.kind == "step" and not entry.position and key not in self.steps:
+                self._bug = None  # other code has come further, and may have added a compensation
+        if self._record.ended is None and (reason := self._patches.find_skipped(entries)):
+            self._bug = None
+            self.refuse(reason, self._waiting_line())
 
     def deliver(self, key: str, entry: JournalEntry) -> None:
-        """Deliver a durable outcome, and run the code until it waits again."""
+        """Deliver a durable outcome, and run the code until it waits again.
+
+        After a bug, the outcomes of the same commit must still be delivered. They only close their steps.
+        """
         self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
         if entry.kind == "cancel":
-            self._cancel()
+            self._cancel(entry)
         elif (step := self._match(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
-            if not step.is_abandoned:
+            if self.fault is not None:
+                return
+            if self._timers is not None and self._timers.fire(key):
+                self._count(step)
+                self._patches.close(key)
+            elif not step.is_abandoned:
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
                 self._settled.set_result(None)
@@ -235,7 +261,12 @@ class Replay:
         self._drain()
 
     def _drain(self) -> None:
-        self.loop.drain()
+        loop = self.loop
+        loop.drain()
+        while self._cancellation is not None and self._cancellation.end_clean_up():
+            loop.drain()
+        if loop.failed:
+            report_unawaited(self.program, self.id, loop, is_silent=self.is_replaying)
         if not (self.steps or self.waits or self.ending):
             self.refuse(
                 "run() waits for something that is not a step, and would never continue: move that into a @q.step, or "
@@ -247,17 +278,16 @@ class Replay:
         step = self.steps.get(key) or self.waits.get(key)
         if step is None:
             other = next(iter((*self.steps.values(), *self.waits.values())), None)
-            instead = "has ended" if other is None else f"awaits {other.name}"
-            self.refuse(
-                f"the code does not match the journal: step {entry.position or self.position + 1} was {entry.name} at "
-                f"{entry.line}, but run() {instead} instead. {_ADVICE}",
-                self.program.first_line if other is None else other.line,
-            )
+            line = self.program.first_line if other is None else other.line
+            self.refuse(different_step(entry, entry.position or self.position + 1, other), line)
         elif step.digest != entry.digest:
             difference = self.program.difference(step.method, step.arguments, step.digest, entry)
             if difference is not None:
                 self.refuse_arguments(step, difference)
-        return None if self.fault else step
+                step = None
+        if step is None:
+            self._bug = None
+        return step if self.fault is self._bug else None
 
     def refuse_arguments(self, step: Step, difference: str = "") -> None:
         """Make the run stuck, because a step's arguments differ from those in the journal."""
@@ -278,40 +308,75 @@ class Replay:
         else:
             step.future.set_exception(error)
 
-    def _cancel(self) -> None:
-        if not self.is_ending:
-            self.is_canceled = True
-            pending = [step for step in (*self.steps.values(), *self.waits.values()) if not step.is_abandoned]
+    def _cancel(self, entry: JournalEntry) -> None:
+        text = f"{self.program.name} {self.id!r} was canceled"
+        if entry.value:
+            self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
+        elif entry.cancels_tasks and self.can_cancel_bug:
+            self._cancel_bug(self._progress(), text)
+        elif self.is_ending or self.fault is not None:
+            return
+        elif entry.cancels_tasks:
+            self._cancellation = Cancellation(self.loop, text)
+        else:
+            waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
+            pending = [step for step in (*self.steps.values(), *waits) if not step.is_abandoned]
             for step in pending:
                 self._abandon(step)
-            for future in dict.fromkeys((*(step.future for step in pending), *self.loop.inner_waits())):
-                future.set_exception(Canceled(f"{self.program.name} {self.id!r} was canceled"))
+            cancel_awaits(self.loop, [step.future for step in pending], text)
+        self.is_canceled = self.loop.tracks_clean_up = True
+
+    def _progress(self) -> CanceledBug:
+        return CanceledBug(len(self._compensations), tuple(self.steps))
+
+    def _cancel_bug(self, bug: CanceledBug, text: str) -> None:
+        """End the run from where its bug was. If the bug has been fixed since, what the code did behind it is void."""
+        self.fault = self._bug = self.ending = self._restart = self._settled = None
+        warning, fault = self.warning, self._end_tasks()
+        self.is_unloaded = self.loop.is_quiet = False
+        self.warning, self.fault, self.is_ending = warning, fault, True
+        if len(self._compensations) < bug.compensations or not self.steps.keys() >= set(bug.steps):
+            self.refuse(
+                "the code does not match the journal: run() lacks steps or compensations that it had when it was "
+                "canceled. Deploy code that has them again",
+                self.program.first_line,
+            )
+        for key in self.steps.keys() - set(bug.steps):
+            del self.steps[key]
+        del self._compensations[bug.compensations :]
+        for step in self._compensations:
+            step.is_abandoned = False
+            step.target = f"undo/{step.target}"  # its number must not depend on the steps behind the bug
+        self._counts.clear()
+        self._patches.forget_marks()
+        self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
     def unload(self) -> Fault | None:
         """End the tasks without any effect. Returns a fault if they cannot be ended."""
+        if (fault := self._end_tasks()) is not None:
+            _undead.append(self)
+            return fault
+        self.loop.close()
+        self._context.barrier = self._timers = self._cancellation = None
+        self._context.replay = self._main = None  # type: ignore[assignment]  # leaves no cycle
+        return None
+
+    def _end_tasks(self) -> Fault | None:
         self.is_unloaded = self.loop.is_quiet = True
+        self.loop.watchers.clear()
         self._unloaded_tasks = list(self.loop.tasks)
         for _ in range(UNLOAD_ROUNDS):
             if not self.loop.tasks:
-                self._context.barrier, self.loop.refuse, self._unloaded_tasks = None, str, []
-                self._context.replay = self._main = None  # type: ignore[assignment]  # leaves no cycle
+                self._unloaded_tasks = []
                 return None
             for task in list(self.loop.tasks):
                 task.cancel()
             self.loop.drain()
-        _undead.append(self)
         reason = "run() catches BaseException or CancelledError in a loop, so it cannot be unloaded: raise it again"
         return Fault(reason, self._waiting_line())
 
     def _waiting_line(self) -> str:
-        for task in self.loop.tasks:
-            frames, awaited = [], task.get_coro()
-            while (frame := getattr(awaited, "cr_frame", None)) is not None:
-                frames.append((frame, frame.f_lineno))
-                awaited = awaited.cr_await  # type: ignore[union-attr]
-            if line := self.program.line_in(reversed(frames)):
-                return line
-        return self.program.first_line
+        return waiting_line(self.program, self.loop)
 
     # Executing run()
 
@@ -328,34 +393,41 @@ class Replay:
         except BaseException as raised:
             if self.is_unloaded:
                 return
-            ending = Ending(error=Error.of(raised, program.extensions.exceptions))
+            error = raised
+            if self._cancellation is not None and self._restart is None:
+                error = self._cancellation.convert(raised)
+            ending = Ending(error=Error.of(error, program.extensions.exceptions))
             if ending.error is None and self._restart is None:
-                self._report_bug(raised)
+                if self.fault is None:
+                    self.fault = self._bug = describe_bug(program, raised, "run()")
                 return
+        await self._end(ending)
+
+    async def _end(self, ending: Ending) -> None:
         self.is_ending = True
+        if self.is_canceled and (ending.error is None or self._restart is not None):
+            self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
+        if self._main._must_cancel:  # type: ignore[attr-defined]  # a TaskGroup repeats a cancel that it has replaced
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+        if self._cancellation is not None:
+            await self._cancellation.wait_for_clean_up()
         await self._settle()
         if self._restart is not None:
             ending = Ending(self._restart, is_restart=True)
-        while ending.error is not None and self._compensations:
-            await self._await(self._number(self._compensations.pop()))
+        for step in reversed(self._compensations) if ending.error is not None else ():
+            await self._await(self._number(step))
         self.ending = ending
-
-    def _report_bug(self, error: BaseException) -> None:
-        exceptions = self.program.extensions.exceptions
-        while "ExceptionGroup" in type(error).__name__:
-            error = next(member for member in error.exceptions if not Error.of(member, exceptions))  # type: ignore[attr-defined]
-        line = self.program.line_in(reversed(list(traceback.walk_tb(error.__traceback__))))
-        text = f"{type(error).__name__}: {exceptions.text_of(error)}"
-        if isinstance(error, RuntimeError) and "different" in text and "loop" in text:
-            text = "an error, because it awaits an object of the worker's event loop: move that into a @q.step"
-        self.fault = self.fault or Fault(shorten(f"run() raised {text}"), line or self.program.first_line, error)
 
     async def _settle(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
+        self._has_ended_tasks = True
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
             await asyncio.wait(others)
+        if self._timers is not None:
+            self._timers.cancel_all()
         if self.steps:
             self._settled = self.loop.create_future()
             await self._settled
@@ -387,6 +459,10 @@ class Replay:
         reason = "run() catches BaseException or CancelledError, and continues while it is unloaded: raise it again"
         self.warning = self.warning or Fault(reason, line)
 
+    def _warn_of_going_on(self, action: str, line: str) -> None:
+        reason = f"run() has caught q.Canceled and {action}: raise it again to end the run as canceled"
+        self.warning = self.warning or Fault(reason, line)
+
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Step:
@@ -408,17 +484,10 @@ class Replay:
 
     def _prepare_call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Step:
         name = f"{reference!r}.{method.name}"
-        if not (method.is_exactly_once or method.is_read):
-            self.refuse(
-                f"{method.shown} is a plain {method.kind}, which a replay would repeat: declare it with "
-                "@q.call(idempotent=True), or call it inside a @q.step"
-            )
-        elif reference.idempotency_key is not None:
-            self.refuse(f"a call of {method.shown} from run() takes effect once anyway: remove idempotency_key=")
-        elif reference.definition.app.extensions is not self.program.extensions:
-            self.refuse(f"{reference!r} belongs to another app: call it inside a @q.step")
+        if reason := why_not_a_step(self.program, reference, method):
+            self.refuse(reason)
         step = self._prepare("read" if method.is_read else "call", name, method, arguments, named)
-        step.reference, step.target = reference, f"{method.path}@{_address(reference)}"
+        step.reference, step.target = reference, f"{method.path}@{address_of(reference)}"
         return step
 
     def _number(self, step: Step) -> Step:
@@ -442,15 +511,15 @@ class Replay:
         """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
         step.decode = msgspec.msgpack.decode
         if await self._await(step, asks_child=True) is not False:  # None: the child has been erased since
-            self._children[f"{step.method.component}@{_address(step.reference)}"] = step.key
+            self._children[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
-        name, child = reference.definition.name, f"{reference.definition.name}@{_address(reference)}"
+        name, child = reference.definition.name, f"{reference.definition.name}@{address_of(reference)}"
         wait = Step("child", f"{reference!r}.result", self.line(), decode)
-        wait.target = f"{name}.result@{_address(reference)}"
+        wait.target = f"{name}.result@{address_of(reference)}"
         follow = Step("call", f"{reference!r}.follow", wait.line, bytes)
-        follow.reference, follow.target = reference, f"{name}.follow@{_address(reference)}"
+        follow.reference, follow.target = reference, f"{name}.follow@{address_of(reference)}"
         follow.method = reference.definition.methods["follow"]
 
         async def result() -> Any:
@@ -477,29 +546,51 @@ class Replay:
 
     async def _wait(self, step: Step, seconds: float | None) -> Any:
         step.until = None if seconds is None else self.loop.now + seconds
-        if self.is_ending:
-            self.refuse("a task waits again after run() has ended: let it end when it is canceled", step.line)
-        elif self.is_canceled and self.warning is None and not self.is_unloaded and not _is_handling_error():
-            self.warning = Fault("run() has caught q.Canceled and waits again: raise it, or return", step.line)
+        if self._has_ended_tasks:
+            self.refuse(_WAITS_AFTER_END, step.line)
         return await self._await(step)
 
-    async def _await(self, step: Step, *, asks_child: bool = False) -> Any:
-        step.future = self.loop.create_future()
+    def _start_timer(self, when: float, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.TimerHandle:
+        timers = self._timers = self._timers or Timers(self.loop, self.waits)
+        handle, step = timers.create(self.position, self.line(), when, callback, arguments, context)
+        is_by_task = not self.is_unloaded and asyncio.current_task(self.loop) is not None
+        if is_by_task and not self.loop.is_cleaning_up():  # a clean-up may have a timeout
+            if self._has_ended_tasks:
+                self.refuse(_WAITS_AFTER_END, step.line)
+            elif self.is_canceled and not self.is_ending:
+                self._warn_of_going_on("waits again", step.line)
+        if self.fault is None and not self.is_unloaded:
+            timers.start(handle, step)
+            self.new_waits.append(step)
+            self.has_new_waits = True
+            if self._patches.is_watching:
+                self._patches.begin(step)
+        return handle
+
+    def _count(self, step: Step) -> None:
         self._begun += 1
         if self._begun > STEPS_MAX and not step.is_compensation:
             self.refuse(f"a run has at most {STEPS_MAX:,} steps: call self.restart() before that", step.line)
-        elif not self.loop.is_draining:
+
+    async def _await(self, step: Step, *, asks_child: bool = False) -> Any:
+        step.future = self.loop.create_future()
+        self._count(step)
+        if not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
         if self.fault is not None or self.is_unloaded:
-            if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not _is_handling_error():
+            if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not self.loop.is_cleaning_up():
                 self._warn_of_swallowing(step.line)
             return await step.future
         step.since, step.position = self.loop.now, self.position
+        if self.is_canceled:
+            self._begin_after_cancel(step)
+        if self._patches.is_watching:
+            self._patches.begin(step)
         if asks_child:
             parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key)
             step.method = step.reference.definition.methods["follow"]
             step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        if step.kind in ("sleep", "signal", "child"):
+        if step.kind in WAITS:
             self.waits[step.key], self.has_new_waits = step, True
             self.new_waits.append(step)
         else:
@@ -510,6 +601,16 @@ class Replay:
         except asyncio.CancelledError:
             self._abandon(step)
             raise
+
+    def _begin_after_cancel(self, step: Step) -> None:
+        is_cleaning_up = self.loop.is_cleaning_up()
+        if step.kind in WAITS:
+            if not self.is_ending and (self._cancellation is not None or not is_cleaning_up):
+                self._warn_of_going_on("waits again", step.line)
+        elif is_cleaning_up and self._cancellation is not None:
+            self._cancellation.add_clean_up(step.future)
+        elif not (is_cleaning_up or self.is_ending):
+            self._warn_of_going_on(f"goes on with {step.name}", step.line)
 
     def _abandon(self, step: Step) -> None:
         """Abandon a step. A wait ends at once, and any other step stays open until the driver has settled it."""
@@ -545,9 +646,10 @@ class Replay:
                 is_new = False
             else:  # after the last commit, the old code may have passed this point without storing anything
                 is_new = self.position > self._stored or name in self._record.known_patches
-            self.patches[name] = is_new
-            self.has_new_patches |= is_new
-        return self.patches[name]
+            if self.is_unloaded:
+                return is_new
+            self._patches.decide(name, is_new, self.position)
+        return self.patches[name] if self.is_unloaded else self._patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
         """See :meth:`Workflow.restart`."""
@@ -561,20 +663,3 @@ class Replay:
             if asyncio.current_task() is not self._main:
                 self._main.cancel()
         raise asyncio.CancelledError("the run restarts")
-
-
-def different_arguments(step: Step, difference: str = "") -> str:
-    """Return why a run is stuck whose step has other arguments than in the journal."""
-    where = f" ({difference})" if difference else ""
-    return (
-        f"{step.name} has different arguments than when it first ran{where}: take random values from a @q.step and "
-        f"the time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}"
-    )
-
-
-def _address(reference: Reference) -> str:
-    return fingerprint(reference.key, place_of(reference.slot))[:20]
-
-
-def _is_handling_error() -> bool:
-    return sys.exc_info()[1] is not None

@@ -1,0 +1,121 @@
+"""How the cancel of a run reaches its code.
+
+asyncio keeps its locks, queues and groups in order only if a task ends an await with ``CancelledError``, but programs
+catch ``q.Canceled``, which is an ``Exception``. So every task is canceled as usual, and resumes with an error of both
+classes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+from collections.abc import Iterable, Iterator
+from types import MethodType
+from typing import Any, Final, final
+
+from quorate import errors
+from quorate.app.workflows.loop import RunLoop, is_cancellation
+
+__all__ = ["Cancellation", "cancel_awaits"]
+
+_WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
+
+
+@final
+class Canceled(errors.Canceled, asyncio.CancelledError):
+    """``q.Canceled`` for the program, and ``CancelledError`` for asyncio."""
+
+
+@final
+class Cancellation:
+    """Cancels all tasks of a loop, none of which may be running, and follows their clean-up."""
+
+    def __init__(self, loop: RunLoop, text: str) -> None:
+        self._loop: Final = loop
+        self._text: Final = text
+        self._unaware: Final = set(loop.tasks)
+        """The tasks that have not resumed since."""
+        self._clean_up: Final[list[asyncio.Future[Any]]] = []
+        """The futures of the steps that the clean-up has begun."""
+        self._waiter: asyncio.Future[None] | None = None
+        loop.watchers.append(self._resume)
+        if (3, 11) <= sys.version_info < (3, 13):
+            _prepare_task_groups(loop)
+        # A group resumes before its tasks, so that they see its cancel and this one as one.
+        for task in list(loop.tasks):
+            task.cancel()
+
+    def _resume(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        if task not in self._unaware or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
+            return arguments
+        self._unaware.remove(task)
+        if not self._unaware:
+            self._loop.watchers.remove(self._resume)
+        awaited = arguments[0]
+        if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
+            return arguments  # it has awaited a task, which has caught the cancel
+        failed = self._loop.create_future()
+        failed.set_exception(Canceled(self._text))
+        return (failed,)
+
+    def convert(self, error: BaseException) -> BaseException:
+        """Return the error that ends the run. Awaiting a task that was canceled may raise a plain CancelledError."""
+        return Canceled(self._text) if is_cancellation(error) else error
+
+    def add_clean_up(self, future: asyncio.Future[Any]) -> None:
+        """Note a step that the end of the run must not interrupt."""
+        self._clean_up.append(future)
+
+    async def wait_for_clean_up(self) -> None:
+        """Wait until no other task is in a step of its clean-up. ``gather`` and ``wait`` do not wait for that."""
+        self._waiter = self._loop.create_future()
+        await self._waiter
+
+    def end_clean_up(self) -> bool:
+        """End that wait if its time has come, and return whether it has. Call this when all tasks wait."""
+        while self._clean_up and self._clean_up[-1].done():
+            self._clean_up.pop()
+        if self._waiter is None or self._waiter.done() or self._clean_up:
+            return False
+        self._waiter.set_result(None)
+        return True
+
+
+@final
+class _GroupErrors(list[BaseException]):
+    def append(self, error: BaseException) -> None:
+        if not isinstance(error, Canceled):
+            super().append(error)
+
+
+def _prepare_task_groups(loop: RunLoop) -> None:
+    """Let the cancel leave each open ``TaskGroup`` as it is.
+
+    Before Python 3.13, a group wraps a subclass of ``CancelledError`` in an exception group, which a plain ``except``
+    would not catch. A group is found by the callbacks of its tasks, or by its ``__aexit__`` on a coroutine's stack.
+    """
+    for task in loop.tasks:
+        methods = [callback for callback, _ in task._callbacks or ()]
+        for method in (*methods, *gc.get_referents(*_coroutines_of(task))):
+            if type(method) is MethodType and isinstance(group := method.__self__, asyncio.TaskGroup):  # type: ignore[attr-defined, unused-ignore]
+                group._errors = _GroupErrors(group._errors)  # type: ignore[attr-defined, unused-ignore]
+
+
+def _coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
+    awaited: Any = task.get_coro()
+    while getattr(awaited, "cr_frame", None) is not None:
+        yield awaited
+        awaited = awaited.cr_await
+
+
+def cancel_awaits(loop: RunLoop, steps: Iterable[asyncio.Future[Any]], text: str) -> None:
+    """Deliver a cancel of Quorate 0.3: an error in each step, and where a task waits for a queue, a lock or a task."""
+    futures = dict.fromkeys(steps)
+    for task in loop.tasks:
+        modules = [None, *(coroutine.cr_frame.f_globals.get("__name__") for coroutine in _coroutines_of(task))]
+        future = task._fut_waiter  # type: ignore[attr-defined]
+        if modules[-1] in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
+            futures[future] = None
+    for future in futures:
+        future.set_exception(errors.Canceled(text))

@@ -1,0 +1,50 @@
+"""Logging and metrics in code that is replayed."""
+
+from __future__ import annotations
+
+import logging
+
+from quorate.app.model.context import current
+from quorate.app.workflows.program import StepContext
+from quorate.app.workflows.replay import Replay, RunContext, replays
+
+__all__ = ["is_replaying", "logger"]
+
+
+def is_replaying() -> bool:
+    """Return whether ``run`` repeats code that it has run before, or is being unloaded. It is False anywhere else.
+
+    Use it to count a metric once. Never let a step depend on it.
+    """
+    context = current.get()
+    if not isinstance(context, RunContext):
+        return False
+    replay: Replay | None = context.replay  # None once the run is unloaded
+    return replay is None or replay.is_replaying
+
+
+def logger(name: str | None = None) -> logging.Logger:
+    """Return ``logging.getLogger(name)``, which from now on drops the records of ``run`` during a replay.
+
+    In ``run`` and in steps, a message begins with the workflow and the run's id. Each record also has them as the
+    attributes ``workflow`` and ``run_id``, which are empty outside of runs.
+    """
+    log = logging.getLogger(name)
+    log.addFilter(_add_run)
+    return log
+
+
+def _add_run(record: logging.LogRecord) -> bool:
+    if is_replaying():
+        return False
+    context, replay = current.get(), None
+    if isinstance(context, RunContext):
+        replay = context.replay
+    elif isinstance(context, StepContext):
+        replay = replays.get(context.step_id.partition("-")[0])
+    vars(record).setdefault("workflow", "" if replay is None else replay.program.name)
+    vars(record).setdefault("run_id", "" if replay is None else replay.id)
+    if replay is not None and isinstance(record.msg, str):
+        prefix = f"{replay.program.name} {replay.id!r}: "
+        record.msg = (prefix.replace("%", "%%") if record.args else prefix) + record.msg
+    return True

@@ -1,0 +1,129 @@
+"""The answers of ``patched()``, and the marks that keep code without a patch from taking its other branch.
+
+A mark names the first step behind its patch. Until the journal has that step, only the mark shows that the run has
+taken the new branch. So a step of an unrelated task, which old code would make too, must not be named. A task is behind
+a patch if it has asked for it, if such a task has created or woken it, or if it has created such a task that has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final, final
+
+from quorate.app.workflows.journal import JournalEntry, PatchMark, RunRecord
+from quorate.app.workflows.loop import RunLoop, creator_of
+from quorate.app.workflows.steps import WAITS, Step
+from quorate.app.workflows.timers import TIMER
+
+__all__ = ["PATCHES_MAX", "Patches"]
+
+PATCHES_MAX: Final = 100
+
+
+@final
+class Patches:
+    """The patches of one replay."""
+
+    def __init__(self, loop: RunLoop, record: RunRecord) -> None:
+        self.answers: Final = dict.fromkeys(record.patches, True)
+        self.has_changed = False
+        self.is_watching = bool(record.patch_marks)
+        """Whether :meth:`begin` has to be told of each step."""
+        self._loop: Final = loop
+        self._marks: Final = dict(record.patch_marks)
+        self._unasked: Final = dict(record.patch_marks)
+        """The stored marks for which the code has neither called ``patched()`` nor reached the wait."""
+        self._behind: Final[dict[str, set[asyncio.Task[Any] | None]]] = {}
+        """For each patch whose step has not begun, the tasks behind it. None stands for callbacks."""
+        self._closed: Final[set[str]] = set()
+
+    def decide(self, name: str, is_new: bool, position: int) -> None:
+        """Set the answer for a patch that the run meets for the first time."""
+        self.answers[name] = is_new
+        if is_new:
+            self._set_mark(name, PatchMark(position))
+
+    def ask(self, name: str) -> bool:
+        """Return the answer for a patch, and look for the first step behind it from now on."""
+        self._unasked.pop(name, None)
+        mark = self._marks.get(name)
+        if mark is not None and name not in self._closed and (not mark.step or mark.step.startswith(TIMER)):
+            self._behind.setdefault(name, set()).add(asyncio.current_task(self._loop))
+            self._update_watching()
+        return self.answers[name]
+
+    def begin(self, step: Step) -> None:
+        """Note that the running task begins a step or a wait.
+
+        A timer is named only until it is clear that it is a timeout around a step, which old code may have too.
+        """
+        key, is_timer = step.key, step.key.startswith(TIMER)
+        if step.kind in WAITS:
+            for name in [name for name, mark in self._unasked.items() if mark.step == key]:
+                del self._unasked[name]
+        task = asyncio.current_task(self._loop)
+        for name, tasks in list(self._behind.items()):
+            mark = self._marks[name]
+            if self._is_behind(task, tasks) and not (is_timer and mark.step):
+                self._set_mark(name, PatchMark(mark.position, key))
+                if not is_timer:
+                    self.close(key)
+        self._update_watching()
+
+    def close(self, key: str) -> None:
+        """Keep the marks that name this step as they are."""
+        for name in [name for name in self._behind if self._marks[name].step == key]:
+            del self._behind[name]
+            self._closed.add(name)
+
+    def find_skipped(self, entries: Mapping[str, JournalEntry]) -> str:
+        """Return why code that has used the whole journal may not go on, or an empty text."""
+        for name, mark in self._unasked.items():
+            if mark.step not in entries or not entries[mark.step].position:
+                return (
+                    f"the run has taken the new branch of the patch {name!r} after step {mark.position}, but this code "
+                    f"does not call self.patched({name!r}) there: deploy code that does, and remove the condition only "
+                    "when the first step behind it has ended in all runs"
+                )
+        return ""
+
+    def forget_marks(self) -> None:
+        """Stop checking and changing marks, because ``run`` will take no branch any more."""
+        self._unasked.clear()
+        self._behind.clear()
+        self._update_watching()
+
+    def take(self) -> dict[str, Any]:
+        """Return the fields of the record."""
+        self.has_changed = False
+        patches = tuple(name for name, is_new in self.answers.items() if is_new)
+        return {"patches": patches, "patch_marks": dict(self._marks)}
+
+    def _set_mark(self, name: str, mark: PatchMark) -> None:
+        self._marks[name], self.has_changed = mark, True
+
+    def _update_watching(self) -> None:
+        self.is_watching, watchers = bool(self._behind or self._unasked), self._loop.watchers
+        if self._behind and self._follow not in watchers:
+            watchers.append(self._follow)
+        elif not self._behind and self._follow in watchers:
+            watchers.remove(self._follow)
+
+    def _follow(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        if (cause := asyncio.current_task(self._loop)) is not None:
+            for tasks in self._behind.values():
+                if self._is_behind(cause, tasks):
+                    tasks.add(task)
+        return arguments
+
+    @staticmethod
+    def _is_behind(task: asyncio.Task[Any] | None, tasks: set[asyncio.Task[Any] | None]) -> bool:
+        if task in tasks or None in tasks:
+            return True
+        for other in tasks:
+            while other is not None and other.done():
+                other = creator_of(other)
+            if other is task or other is None:
+                return True
+        return False

@@ -1,0 +1,112 @@
+"""What the code of a run awaits, and how a run ends or gets stuck. The driver reads these from the replay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, final
+
+from quorate.app.calling.reference import Reference
+from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.slots import place_of
+from quorate.app.core.variables import current_headers
+from quorate.app.model.methods import Method
+from quorate.app.workflows.journal import Error, JournalEntry, Kind
+from quorate.app.workflows.program import Program, StepPolicy
+
+__all__ = [
+    "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_step", "is_workflow",
+    "why_not_a_step",
+]  # fmt: skip
+
+WAITS: Final = ("sleep", "signal", "child")
+"""The kinds of steps that need no attempt."""
+_ADVICE: Final = "Deploy code that makes the same steps again, and put the change under `if self.patched(...)`"
+
+
+class Fault(NamedTuple):
+    """Why a run is stuck, and where."""
+
+    reason: str
+    line: str
+    error: BaseException | None = None
+
+
+class Ending(NamedTuple):
+    """How a run has ended: with a result, with an error, or with the input of a restart."""
+
+    value: bytes = b""
+    error: Error | None = None
+    is_restart: bool = False
+
+
+@final
+class Step:
+    """Something that the code awaits. ``key`` identifies it in the journal."""
+
+    __slots__ = (
+        "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
+        "method", "name", "policy", "position", "reference", "shape", "since", "source", "target", "until",
+    )  # fmt: skip
+
+    since: float
+    position: int
+    """How many outcomes the code had seen when it began the step."""
+    future: asyncio.Future[Any]
+    method: Method
+    policy: StepPolicy
+    reference: Reference
+
+    def __init__(self, kind: Kind, name: str, line: str, decode: Callable[[bytes], Any]) -> None:
+        self.kind = kind
+        self.name = self.target = name
+        self.line = line
+        self.decode = decode
+        self.arguments = self.digest = self.shape = b""
+        self.headers = current_headers.get()
+        self.key = self.source = ""
+        """``source`` is the signal, or the step that has asked a child for its outcome."""
+        self.until: float | None = None
+        self.is_abandoned = self.is_compensation = False
+
+
+def is_workflow(reference: Reference) -> bool:
+    """Return whether a reference leads to a run."""
+    return hasattr(reference.definition.cls, "__quorate_program__")
+
+
+def different_arguments(step: Step, difference: str = "") -> str:
+    """Return why a run is stuck whose step has other arguments than in the journal."""
+    where = f" ({difference})" if difference else ""
+    return (
+        f"{step.name} has different arguments than when it first ran{where}: take random values from a @q.step and "
+        f"the time from q.now(). If the code has changed: {_ADVICE[0].lower()}{_ADVICE[1:]}"
+    )
+
+
+def address_of(reference: Reference) -> str:
+    """Return the part of a step's key that identifies its receiver."""
+    return fingerprint(reference.key, place_of(reference.slot))[:20]
+
+
+def different_step(entry: JournalEntry, position: int, other: Step | None) -> str:
+    """Return why a run is stuck whose code awaits ``other``, and not the step of an entry."""
+    instead = "has ended" if other is None else f"awaits {other.name}"
+    return (
+        f"the code does not match the journal: step {position} was {entry.name} at {entry.line}, but run() {instead} "
+        f"instead. {_ADVICE}"
+    )
+
+
+def why_not_a_step(program: Program, reference: Reference, method: Method) -> str:
+    """Return why ``run`` may not make a call, or an empty text."""
+    if not (method.is_exactly_once or method.is_read):
+        return (
+            f"{method.shown} is a plain {method.kind}, which a replay would repeat: declare it with "
+            "@q.call(idempotent=True), or call it inside a @q.step"
+        )
+    if reference.idempotency_key is not None:
+        return f"a call of {method.shown} from run() takes effect once anyway: remove idempotency_key="
+    if reference.definition.app.extensions is not program.extensions:
+        return f"{reference!r} belongs to another app: call it inside a @q.step"
+    return ""

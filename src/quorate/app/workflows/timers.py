@@ -1,0 +1,82 @@
+"""The timers of a run's event loop, on which the sleeps and timeouts of asyncio and AnyIO are built.
+
+A timer is a wait, and gets an entry in the journal only if it fires. Its key has the position at which it was started,
+so a timeout that is added to the code, or removed from it, does not renumber the timers behind later outcomes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Any, Final, final
+
+from quorate.app.workflows.loop import RunLoop
+from quorate.app.workflows.steps import Step
+
+__all__ = ["TIMER", "Timers"]
+
+TIMER: Final = "timer@"
+"""The beginning of a timer's key."""
+
+
+@final
+class _Handle(asyncio.TimerHandle):
+    __slots__ = ("key", "timers")
+
+    key: str
+    timers: Timers
+
+    def cancel(self) -> None:
+        self.timers.remove(self.key)
+        super().cancel()
+
+
+@final
+class Timers:
+    """The running timers of one replay. Each is in its ``waits`` until it fires or is canceled."""
+
+    def __init__(self, loop: RunLoop, waits: dict[str, Step]) -> None:
+        self._loop: Final = loop
+        self._waits: Final = waits
+        self._handles: Final[dict[str, asyncio.TimerHandle]] = {}
+        self._position = self._count = 0
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._handles
+
+    def create(
+        self, position: int, line: str, when: float, callback: Any, arguments: tuple[Any, ...], context: Any
+    ) -> tuple[asyncio.TimerHandle, Step]:
+        """Return a timer that has not started, and its wait. Raises ValueError."""
+        if math.isnan(when):
+            raise ValueError("invalid time of a timer: it is not a number")
+        self._count = self._count + 1 if position == self._position else 1
+        self._position = position
+        handle, step = _Handle(when, callback, arguments, self._loop, context), Step("sleep", "timer", line, bytes)
+        step.target = f"{TIMER}{position}"
+        step.key = f"{step.target}#{self._count}"
+        step.since, step.position = self._loop.now, position
+        step.until = None if when == math.inf else max(when, self._loop.now)
+        handle.key, handle.timers = step.key, self
+        return handle, step
+
+    def start(self, handle: asyncio.TimerHandle, step: Step) -> None:
+        """Add a timer to the waits."""
+        self._handles[step.key], self._waits[step.key] = handle, step
+
+    def fire(self, key: str) -> bool:
+        """Schedule the callback of a timer, or return False if the key is that of another step."""
+        handle = self._handles.pop(key, None)
+        if handle is not None:
+            self._loop.schedule(handle)
+        return handle is not None
+
+    def remove(self, key: str) -> None:
+        """Remove a timer from the waits, if it is there."""
+        self._handles.pop(key, None)
+        self._waits.pop(key, None)
+
+    def cancel_all(self) -> None:
+        """Cancel the timers that have outlived the tasks."""
+        for handle in list(self._handles.values()):
+            handle.cancel()
