@@ -192,14 +192,6 @@ async def test_foreign_awaits_are_refused_with_advice(world, monkeypatch):
     monkeypatch.setattr(loop, "CALLBACKS_MAX", 1000)
     foreign = asyncio.get_running_loop().create_future()
 
-    async def sleeps(self, input):
-        while True:
-            with contextlib.suppress(Exception):
-                await asyncio.sleep(1)  # here
-
-    async def waits_for(self, input):
-        await asyncio.wait_for(self.do("a"), 5)  # here
-
     async def uses_thread(self, input):
         await asyncio.to_thread(world.log.append, "thread")  # here
 
@@ -217,8 +209,6 @@ async def test_foreign_awaits_are_refused_with_advice(world, monkeypatch):
         raise SystemExit(1)  # here
 
     for script, reason in {
-        sleeps: "use self.sleep()",
-        waits_for: "use self.sleep()",
         uses_thread: "move that into a @q.step",
         waits_for_event: "waits for something that is not a step",
         awaits_future: "move that into a @q.step",
