@@ -17,8 +17,8 @@ from quorate.app.workflows.steps import Fault
 
 __all__ = ["CanceledBug", "describe_bug", "report_unawaited", "waiting_line"]
 
-_AWAITS: Final = ("YIELD_FROM", "YIELD_VALUE", "SEND", "CLEANUP_THROW")
-"""The instructions at which Python 3.10 to 3.14 show an exception that was thrown into a coroutine."""
+_AWAITS: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
+"""The instructions at which Python 3.10, 3.11, 3.12 and 3.13 show an exception that was thrown into a coroutine."""
 
 _log = logging.getLogger("quorate.app")
 
