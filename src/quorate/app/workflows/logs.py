@@ -6,7 +6,8 @@ import logging
 
 from quorate.app.model.context import current
 from quorate.app.workflows.program import StepContext
-from quorate.app.workflows.replay import Replay, RunContext, replays
+from quorate.app.workflows.replay import Replay, RunContext
+from quorate.app.workflows.steps import RunName
 
 __all__ = ["is_replaying", "logger"]
 
@@ -37,14 +38,14 @@ def logger(name: str | None = None) -> logging.Logger:
 def _add_run(record: logging.LogRecord) -> bool:
     if is_replaying():
         return False
-    context, replay = current.get(), None
+    context, workflow, id = current.get(), "", ""
     if isinstance(context, RunContext):
-        replay = context.replay
+        workflow, id = context.replay.program.name, context.replay.id
     elif isinstance(context, StepContext):
-        replay = replays.get(context.step_id.partition("-")[0])
-    vars(record).setdefault("workflow", "" if replay is None else replay.program.name)
-    vars(record).setdefault("run_id", "" if replay is None else replay.id)
-    if replay is not None and isinstance(record.msg, str):
-        prefix = f"{replay.program.name} {replay.id!r}: "
+        workflow, id = context.program.name, RunName.find(context.step_id)
+    vars(record).setdefault("workflow", workflow)
+    vars(record).setdefault("run_id", id)
+    if id and isinstance(record.msg, str):
+        prefix = f"{workflow} {id!r}: "
         record.msg = (prefix.replace("%", "%%") if record.args else prefix) + record.msg
     return True

@@ -20,7 +20,6 @@ import dataclasses
 import decimal
 import inspect
 import sys
-import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final, NoReturn, final
 
@@ -42,6 +41,7 @@ from quorate.app.workflows.steps import (
     WAITS,
     Ending,
     Fault,
+    RunName,
     Step,
     address_of,
     different_arguments,
@@ -52,17 +52,12 @@ from quorate.app.workflows.steps import (
 from quorate.app.workflows.timers import Timers
 from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
-__all__ = [
-    "Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "replays",
-    "runtime_for_runs",
-]  # fmt: skip
+__all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
 
 UNLOAD_ROUNDS: Final = 100
 """How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
 
-replays: Final[weakref.WeakValueDictionary[str, Replay]] = weakref.WeakValueDictionary()
-"""The runs in memory by their incarnations, with which the ids of their steps begin."""
 _undead: Final[list[object]] = []
 """Tasks that ignore every cancellation. Freeing them would run their code in the context of some other invocation."""
 
@@ -162,7 +157,7 @@ class Replay:
         self._settled: asyncio.Future[None] | None = None
         self._context = context = RunContext("run")
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
-        replays[record.incarnation] = self
+        self._name = RunName.of(record.incarnation, id)
 
     # For the driver
 
@@ -479,7 +474,7 @@ class Replay:
     def _prepare_step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
         method = self.program.method(policy)
         step = self._prepare("step", method.name, method, arguments, named)
-        step.policy = policy
+        step.policy, step.run = policy, self._name
         return step
 
     def _prepare_call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Step:
