@@ -8,7 +8,9 @@ import anyio
 import pytest
 
 import quorate.app as q
+from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE
 from app.support.manual_run import FAILED, ManualRun
 
 
@@ -207,6 +209,19 @@ async def test_pending_cancel_of_the_main_task_does_not_reach_the_compensations(
         assert (run.finish_all(), run.outcome) == (["undo"], "StepFailed")
 
 
+@in_world(replay=True)
+async def test_canceled_run_does_not_ship_after_gathering_errors(world, caplog):
+    async def script(self, input):
+        self.on_failure(self.do, "undo")
+        await asyncio.gather(self.go.wait(), self.paid.wait(), in_future(self), return_exceptions=True)
+        await self.do("ship")
+
+    run = await world.run(script)
+    await run.cancel()
+    await world.rig.settle()
+    assert ((await run.status()).status, world.log, caplog.messages) == ("canceled", ["undo"], [])
+
+
 # A cancel after a bug
 
 
@@ -294,3 +309,26 @@ async def test_code_that_lacks_a_compensation_of_a_canceled_bug_is_stuck():
         run.cancel()
         run.reload(forgetful)
         assert "lacks steps or compensations" in run.replay.fault.reason
+
+
+@pytest.mark.parametrize("is_stuck_first", [False, True])
+@in_world(replay=True)
+async def test_run_with_a_bug_is_undone_by_its_cancel(world, is_stuck_first):
+    async def script(self, input):
+        self.on_failure(world.Stock.at("x").add, -1)
+        await world.Stock.at("x").add(1)
+        if not is_deployed:
+            await self.go.wait()
+        raise KeyError("price")
+
+    is_deployed = is_stuck_first
+    run = await world.run(script)
+    is_deployed = True
+    await run.cancel()
+    await world.rig.settle()
+    if (await run.status()).status == "stuck":
+        assert is_stuck_first
+        await world.control.resume("Flow", "run")
+    with pytest.raises(q.Canceled):
+        await run.result(timeout=PATIENCE)
+    assert ((await run.status()).status, await world.Stock.at("x").total()) == ("canceled", 0)

@@ -222,3 +222,19 @@ async def test_time_of_the_loop_is_the_time_of_the_run():
     with ManualRun(script) as run:
         run.fire()
         assert run.outcome == [START + 5] * 2
+
+
+@pytest.mark.parametrize("limited", TIMEOUTS)
+@in_world
+async def test_signal_that_is_stored_before_the_run_reaches_its_wait_wins(world, limited):
+    async def script(self, input):
+        assert is_fixed
+        return await limited(self)
+
+    is_fixed = False
+    run = await world.run(script)
+    await world.rig.clock.advance(2 * DAY)
+    await run.signal(world.Flow.go, 5)
+    is_fixed = True
+    await world.control.resume("Flow", "run")
+    assert await run.result(timeout=PATIENCE) == 5

@@ -128,7 +128,7 @@ class Replay:
         self.waits: Final[dict[str, Step]] = {}
         self.changed: list[str] = []
         self.new_waits: list[Step] = []
-        self.has_new_waits = self.is_ending = self.is_canceled = self.is_unloaded = False
+        self.is_ending = self.is_canceled = self.is_unloaded = False
         self.position = 0
         self._patches: Final = Patches(self.loop, record)
         self.patches: Final = self._patches.answers
@@ -170,10 +170,6 @@ class Replay:
     def has_new_patches(self) -> bool:
         """Whether :meth:`take_patches` has something new to store."""
         return self._patches.has_changed
-
-    @has_new_patches.setter
-    def has_new_patches(self, has_changed: bool) -> None:
-        self._patches.has_changed = has_changed
 
     @property
     def is_replaying(self) -> bool:
@@ -557,7 +553,6 @@ class Replay:
         if self.fault is None and not self.is_unloaded:
             timers.start(handle, step)
             self.new_waits.append(step)
-            self.has_new_waits = True
             if self._patches.is_watching:
                 self._patches.begin(step)
         return handle
@@ -586,7 +581,7 @@ class Replay:
             step.method = step.reference.definition.methods["follow"]
             step.arguments = msgspec.msgpack.encode((parent, step.arguments))
         if step.kind in WAITS:
-            self.waits[step.key], self.has_new_waits = step, True
+            self.waits[step.key] = step
             self.new_waits.append(step)
         else:
             self.steps[step.key] = step
