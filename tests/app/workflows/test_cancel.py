@@ -278,22 +278,27 @@ async def test_canceled_bug_ends_the_same_way_after_any_fix(later, outcomes):
         assert (run.outcome, run.replay.warning) == ("Canceled", None)
 
 
+@pytest.mark.parametrize("shares_commit", [False, True])
 @in_event_loop
-async def test_bug_can_be_canceled_if_only_outcomes_of_its_commit_are_left():
+async def test_bug_can_be_canceled_if_only_outcomes_of_open_steps_are_left(shares_commit):
     with ManualRun(checkout(bug)) as run:
         run.finish("charge")
-        run.finish("slow", shares_commit=True)
+        run.finish("slow", shares_commit=shares_commit)
         run.reload()
         run.cancel()
+        run.rest()
         run.reload()
         assert (run.finish_all(), run.outcome) == (["release", "void"], "Canceled")
 
 
+@pytest.mark.parametrize("later", ["slow", "ship"])
 @in_event_loop
-async def test_bug_before_the_end_of_the_journal_cannot_be_canceled():
+async def test_bug_before_the_end_of_the_journal_cannot_be_canceled(later):
     with ManualRun(checkout(goes_on)) as run:
         run.finish("charge")
-        run.finish("slow")
+        run.finish(later)
+        if later == "slow":  # it was open at the bug, but the former code has acted on its outcome
+            run.rest()
         run.reload(checkout(bug))
         assert (run.outcome, run.replay.can_cancel_bug) == ("stuck", False)
 

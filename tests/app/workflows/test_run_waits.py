@@ -86,16 +86,22 @@ async def test_wait_that_loses_a_race_consumes_no_signal(world):
 @in_world(replay=True)
 async def test_cancel_reaches_every_pending_await_once(world):
     async def script(self, input):
-        awaits = [self.do("fails"), self.do("gate"), self.sleep(DAY), self.paid.wait()]
-        errors = await asyncio.gather(*awaits, return_exceptions=True)
-        return [[type(error).__name__ for error in errors], await self.do("cleanup")]
+        async def guard(step):
+            try:
+                await step
+            except q.Canceled as error:
+                errors.append(type(error).__name__)
+
+        errors, awaits = [], [self.do("fails"), self.do("gate"), self.sleep(DAY), self.paid.wait()]
+        await guard(asyncio.gather(*map(guard, awaits)))
+        return [errors, await self.do("cleanup")]
 
     world.failures["fails"] = 1
     run = await world.start(script)
     await world.gates["gate"].reached()
     await run.cancel()
     await run.cancel()
-    assert await run.result(timeout=PATIENCE) == [["Canceled"] * 4, "CLEANUP"]
+    assert await run.result(timeout=PATIENCE) == [["Canceled"] * 5, "CLEANUP"]
     assert world.log == ["fails", "gate", "cleanup"]
 
 

@@ -213,9 +213,11 @@ class Replay:
         self._last_commit = max((entry.position for _, entry in outcomes if not entry.shares_commit), default=0)
         self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
         self.begin(input)
+        # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
+        acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
         for key, entry in outcomes:
-            is_next = entry.shares_commit or (entry.kind == "cancel" and entry.cancels_tasks)
-            if self.fault is not None and not (self.can_cancel_bug and is_next):
+            is_unseen = entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)
+            if self.fault is not None and not (self.can_cancel_bug and is_unseen):
                 self._bug = None
                 return
             self.deliver(key, entry)
@@ -232,9 +234,10 @@ class Replay:
     def deliver(self, key: str, entry: JournalEntry) -> None:
         """Deliver a durable outcome, and run the code until it waits again.
 
-        After a bug, the outcomes of the same commit must still be delivered. They only close their steps.
+        After a bug, outcomes must still be delivered. They only close their steps.
         """
-        self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
+        if self.fault is None or entry.kind == "cancel":
+            self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
         if entry.kind == "cancel":
             self._cancel(entry)
         elif (step := self._match(key, entry)) is not None:
