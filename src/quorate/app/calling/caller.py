@@ -127,6 +127,7 @@ class Caller(BaseCaller):
             digest = method.digest(outgoing.arguments, outgoing.named)
             call.extra = Extra(headers, call_id.expires - time.monotonic(), digest)
             call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
+            call.extra.shape = method.shape(outgoing.arguments, outgoing.named, reference.idempotency_key is None)
             if reference.idempotency_key is not None:
                 call.extra.request_digest = method.request_digest(outgoing.arguments, outgoing.named)
             outgoing.outer = context

@@ -34,6 +34,7 @@ cdef extern from *:
         cdef object expires "slots[CALL_ID[3]]", digest "slots[CALL_ID[4]]", counts "slots[CALL_ID[5]]"
         cdef object still_open "slots[CALL_ID[6]]", lowest_of_key "slots[CALL_ID[7]]"
         cdef object is_for_message "slots[CALL_ID[8]]", request_digest "slots[CALL_ID[9]]"
+        cdef object shape "slots[CALL_ID[10]]"
 
     ctypedef class quorate.app.core.records.slots.Claim [object ClaimRecord, check_size ignore]:
         cdef object worker "slots[CLAIM[0]]", session "slots[CLAIM[1]]", epoch "slots[CLAIM[2]]"
@@ -49,7 +50,7 @@ cdef extern from *:
         cdef object headers "slots[EXTRA[0]]", retention "slots[EXTRA[1]]", digest "slots[EXTRA[2]]"
         cdef object message "slots[EXTRA[3]]", skip "slots[EXTRA[4]]", after "slots[EXTRA[5]]"
         cdef object inherited "slots[EXTRA[6]]", still_open "slots[EXTRA[7]]", is_for_message "slots[EXTRA[8]]"
-        cdef object request_digest "slots[EXTRA[9]]", sender "slots[EXTRA[10]]"
+        cdef object request_digest "slots[EXTRA[9]]", sender "slots[EXTRA[10]]", shape "slots[EXTRA[11]]"
 
     ctypedef class quorate.app.core.records.head.Head [object HeadRecord, check_size ignore]:
         cdef object schema "slots[HEAD[0]]", value "slots[HEAD[1]]", results "slots[HEAD[2]]"
@@ -69,6 +70,7 @@ cdef extern from *:
         cdef object caller "slots[RESULT[0]]", number "slots[RESULT[1]]", expires "slots[RESULT[2]]"
         cdef object value "slots[RESULT[3]]", lowest "slots[RESULT[4]]", digest "slots[RESULT[5]]"
         cdef object request_digest "slots[RESULT[6]]", incarnation "slots[RESULT[7]]"
+        cdef object shape "slots[RESULT[8]]"
 
     ctypedef class quorate.app.core.records.messages.StoredMessage [object StoredMessageRecord, check_size ignore]:
         cdef object id "slots[MESSAGE[0]]", component "slots[MESSAGE[1]]", key "slots[MESSAGE[2]]"

@@ -34,7 +34,10 @@ __all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "verdict_of"]
 SKIPPED: Final = 127
 ERASED: Final = 126
 DIFFERENT: Final = 125
-"""The MessagePack extension types of answers that are not results. A skip contains the reason that the run gave."""
+"""The MessagePack extension types of answers that are not results.
+
+A skip contains the reason that the run gave, and ``DIFFERENT`` the field that differs, if it is known.
+"""
 
 
 def _encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
@@ -78,12 +81,16 @@ class StepCall(Incoming):
         claim = self._table.claim(*self.extra.sender[:2])
         if claim is None or claim.epoch != self.extra.after:  # a later owner may have settled the call long ago
             raise Moved("the run that made this call does not belong to its worker any more")
+        if self.extra.skip:  # its arguments are the reason
+            self.id.arguments = b""
+        elif start := state.definition.methods.get("start"):
+            self.id.method, self.id.arguments = start.unwrap(self.method, self.call.arguments)
         try:
             return await resolve(super()._find_earlier(state))
         except CallFailed:
             return _encode_verdict(ERASED)
         except InvalidArgument:
-            return _encode_verdict(DIFFERENT)
+            return _encode_verdict(DIFFERENT, self.id.difference.encode())
 
     async def _run_method(self, component: Component[Any], state: StateView) -> Any:
         if self.extra.skip:

@@ -7,11 +7,13 @@ connections.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from hashlib import blake2b
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -32,17 +34,21 @@ import msgspec
 
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.call_id import CallId
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities, class_of, fields_of, is_record, parts
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import is_equal
+from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
+from quorate.app.values.generated import generated_paths, mark_generated
+from quorate.app.values.shapes import OldDigestTest, Shapes
 from quorate.app.values.signatures import dropped_arguments, signature_of
+from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "stream"]
+__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -51,6 +57,7 @@ Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
 _MARK: Final = "__quorate_method__"
+_STARTS_RUN: Final = "__quorate_starts_run__"
 
 _log = logging.getLogger("quorate.app")
 
@@ -165,6 +172,12 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     return marked
 
 
+def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
+    """Mark the ``start`` of a workflow. Its callers say which fields of the input a model has generated."""
+    setattr(function, _STARTS_RUN, True)
+    return function
+
+
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
     mark: Mark | None = getattr(function, _MARK, None)
@@ -179,6 +192,13 @@ def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any
     return get_type_hints(SimpleNamespace(__annotations__=chosen), inspect.unwrap(function).__globals__)
 
 
+class _Notes(msgspec.Struct):
+    """Follows the arguments of a method that :func:`starts_run`. Earlier versions of Quorate ignore it."""
+
+    generated: list[str]
+
+
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _POSITION: Final = re.compile(r" - at `\$(?:\[(\d+)\])?(.*)`$")
 
 
@@ -228,9 +248,10 @@ class Method(BaseMethod):
             self._arguments: Final = codec.decoder(arguments)
             exact = codec.decoder(tuple[tuple(field[1] for field in fields)])  # type: ignore[misc]
             decoder = codec.decoder(result)
-            self._decode_exact, self._decode_result = exact.decode, decoder.decode
+            self._decode_exact, self._decode_result = exact.decode, ignoring_removed_fields(decoder.decode, result)
             types, checks = [hints.get(name, Any) for name in self._names], Checks(codec)
-            self._encode_arguments = checks.encoder(tuple[tuple(types)], exact)  # type: ignore[misc]
+            self._arguments_type: Final = tuple[tuple(types)]  # type: ignore[misc]
+            self._encode_arguments = checks.encoder(self._arguments_type, exact)
             self.encode_result = checks.encoder(result, decoder)
         except (NameError, TypeError) as error:
             if isinstance(error, TypeError) and self._types and (problems := self._type_problems()):
@@ -243,13 +264,20 @@ class Method(BaseMethod):
             Field(name, position, types[position], self._defaults.get(name, NO_DEFAULT))
             for position, name in enumerate(self._names)
         ]
-        self.signature = signature_of(described, codec)
-        """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         classes = [class_of(kind) for annotation in types for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records = any(map(is_record, classes))
         self._has_factories: Final = any(
             one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
         )
+        self._starts_run: Final = hasattr(function, _STARTS_RUN)
+        self._has_notes: Final = self._starts_run and self._has_factories
+        self.signature = signature_of(described, codec, has_notes=self._has_notes)
+        """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
+        self._shapes: Final = Shapes(codec, described)
+        self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
+        self._encode_plain: Final = self._encode_arguments
+        if self._has_notes:
+            self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)
         self._has_warned = False
 
     def check_types(self) -> None:
@@ -300,10 +328,21 @@ class Method(BaseMethod):
 
         The message would otherwise wait forever for a version that takes them.
         """
-        if not is_equal(decoded, arguments) and (dropped := dropped_arguments(self._names, decoded, data)):
-            self._warn_of_dropped(dropped)
-            return self.encode(decoded)
+        if not is_equal(decoded, arguments):
+            plain = self._encode_plain(arguments) if self._has_notes else data
+            if dropped := dropped_arguments(self._names, decoded, plain):
+                self._warn_of_dropped(dropped)
+                return self._add_notes(self.encode(decoded), decoded)
         return data
+
+    def _add_notes(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:
+        paths = generated_paths(arguments) if self._has_notes else None
+        return self.encode((*_split(data), _Notes(paths))) if paths else data
+
+    def _read_notes(self, data: msgspec.Raw | bytes, arguments: tuple[Any, ...]) -> None:
+        for raw in _split(data)[len(arguments) :][-1:]:
+            with contextlib.suppress(msgspec.DecodeError):  # an argument of another version
+                mark_generated(arguments, msgspec.msgpack.decode(raw, type=_Notes).generated)
 
     def encode_broadcast(self, value: Any) -> bytes:
         """Encode a value for this subscription. Raises one of ENCODING_ERRORS."""
@@ -328,9 +367,7 @@ class Method(BaseMethod):
         """
         if not (self._has_factories or self._defaults):
             return b""
-        values = list(self._bind(arguments, named))
-        while values and is_equal(values[-1], self._defaults.get(self._names[len(values) - 1], NO_DEFAULT)):
-            values.pop()
+        values = self._without_last_defaults(self._bind(arguments, named))
         if len(values) == len(self._names) and not self._has_factories:
             return b""
         return self._codec.digest(values, models.is_generated)
@@ -338,6 +375,89 @@ class Method(BaseMethod):
     def digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of arguments that can be encoded."""
         return self._codec.digest(self._bind(arguments, named))
+
+    def step_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
+        if not (self._defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
+            return blake2b(self.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
+        return self._step_digest(self._bind(arguments, named), models.is_generated)
+
+    def _step_digest(self, values: Sequence[Any], omit: models.Omit, lacks: models.Omit | None = None) -> bytes:
+        given = [
+            (position, value)
+            for position, (value, name) in enumerate(zip(values, self._names, strict=True))
+            if name not in self._defaults or not is_equal(value, self._defaults[name])
+        ]
+        return self._codec.digest(given, omit, lacks) if given else b""
+
+    def _without_last_defaults(self, arguments: Sequence[Any]) -> list[Any]:
+        values = list(arguments)
+        while values and is_equal(values[-1], self._defaults.get(self._names[len(values) - 1], NO_DEFAULT)):
+            values.pop()
+        return values
+
+    def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
+        """Return what it takes to compare arguments after their types have changed; empty if they have no records."""
+        if not self._may_have_records:
+            return b""
+        # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
+        return self._shapes.of(self._bind(arguments, named), keeps_generated=is_nested)
+
+    def compare_steps(
+        self, data: bytes, shape: bytes, old_data: bytes, old_digest: bytes, old_shape: bytes
+    ) -> str | None:
+        """Return how the arguments of a step differ from stored ones, or None if they match. The text may be empty."""
+        if Shapes.match(old_shape, shape):
+            return None
+        if (values := self._read(data)) is None:
+            return ""
+        return self._shapes.difference(
+            values, shape, self._read(old_data), old_shape,
+            lambda generated, lacks: self._step_digest(values, generated, lacks) == old_digest,
+        )  # fmt: skip
+
+    def compare_calls(self, call_id: CallId, digests: set[bytes], shape: bytes) -> str | None:
+        """Return how a call differs from one with these digests and this shape, or None if it does not."""
+        if Shapes.match(shape, call_id.shape):
+            return None
+        if (values := self._read(call_id.arguments)) is None:
+            return ""
+        difference = self._shapes.difference(values, call_id.shape, None, shape, self._test_for(values, digests))
+        if difference is None and not self._shapes.had_digest(
+            values, call_id.shape, self._test_for(values, call_id.digests)
+        ):
+            return ""  # this version of the method has dropped a part of what the caller sent
+        return difference
+
+    def _test_for(self, values: tuple[Any, ...], digests: set[bytes]) -> OldDigestTest:
+        """Return the test for the digests of a call, which may be nested, have a key, or come from a run."""
+        counts = range(len(self._without_last_defaults(values)), len(values) + 1)
+
+        def has_digest(generated: models.Omit, lacks: models.Omit) -> bool:
+            return self._step_digest(values, generated, lacks) in digests or any(
+                self._codec.digest(values[:count], omit, lacks) in digests
+                for count in counts
+                for omit in (models.is_excluded, generated)
+            )
+
+        return has_digest
+
+    def _read(self, data: bytes) -> tuple[Any, ...] | None:
+        """Decode arguments for a comparison. Returns None if there are none, or today's types cannot read them."""
+        with contextlib.suppress(InvalidArgument):
+            return self.decode_arguments(data) if data else None
+        with contextlib.suppress(InvalidArgument, msgspec.DecodeError):
+            return self.decode_arguments(without_removed_fields(data, self._arguments_type))
+        return None
+
+    def unwrap(self, method: Method, data: bytes) -> tuple[Method, bytes]:
+        """Return the method and the arguments by which a call from a run is compared.
+
+        A run starts a child by passing the arguments of this method to ``follow``. Other calls are returned unchanged.
+        """
+        if self._starts_run and method.name == "follow":
+            return self, msgspec.msgpack.decode(_split(data)[1], type=bytes)
+        return method, data
 
     def _bind(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
         if len(arguments) > len(self._names):
@@ -378,9 +498,12 @@ class Method(BaseMethod):
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
         try:
-            return msgspec.structs.astuple(self._arguments.decode(data))
+            arguments = msgspec.structs.astuple(self._arguments.decode(data))
         except msgspec.DecodeError as error:
             raise InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}") from None
+        if self._has_notes:
+            self._read_notes(data, arguments)
+        return arguments
 
     def start(self, component: Any, arguments: tuple[Any, ...]) -> Any:
         """Call the function. Returns its coroutine or its async generator."""

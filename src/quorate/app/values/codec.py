@@ -160,27 +160,32 @@ class Codec:
 
     # Comparing
 
-    def digest(self, value: Any, omit: models.Omit = models.is_excluded) -> bytes:
+    def digest(self, value: Any, omit: models.Omit = models.is_excluded, lacks: models.Omit | None = None) -> bytes:
         """Return a short digest that is the same in every process, although the order of a set is not.
 
-        Digests are stored, so a value's digest must never change. ``omit`` leaves out fields inside models.
+        Digests are stored, so a value's digest must never change. ``omit`` leaves out fields inside models. With
+        ``lacks``, the digest is the one that the value had before its classes gained those fields.
         """
-        return hashlib.blake2b(self.encode(self._canonical(value, omit)), digest_size=8).digest()
+        return hashlib.blake2b(self.encode(self._canonical(value, omit, lacks)), digest_size=8).digest()
 
-    def _canonical(self, value: Any, omit: models.Omit) -> Any:
+    def _canonical(self, value: Any, omit: models.Omit, lacks: models.Omit | None) -> Any:
         """Sort sets and dicts by their bytes. msgspec would sort with ``<``, which does not order all values."""
         if type(value) in SCALARS:
             return value
         if isinstance(value, (list, tuple)):
-            return [self._canonical(item, omit) for item in value]
+            if lacks and (names := getattr(value, "_fields", None)):
+                value = [item for name, item in zip(names, value, strict=True) if not lacks(value, name)]
+            return [self._canonical(item, omit, lacks) for item in value]
         if isinstance(value, (dict, set, frozenset)):
             items = value.items() if isinstance(value, dict) else value
-            return sorted(self.encode(self._canonical(item, omit)) for item in items)
+            return sorted(self.encode(self._canonical(item, omit, lacks)) for item in items)
         if (fields := _fields_of(value)) is not None:
-            return self._canonical(fields, omit)
+            if lacks:
+                fields = {name: item for name, item in fields.items() if not lacks(value, name)}
+            return self._canonical(fields, omit, lacks)
         if self.is_custom(type(value)):
-            plain = self._to_plain(value, omit)
-            return value if plain is value else self._canonical(plain, omit)
+            plain = self._to_plain(value, (lambda *field: omit(*field) or lacks(*field)) if lacks else omit)
+            return value if plain is value else self._canonical(plain, omit, lacks)
         return value
 
     def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:

@@ -22,6 +22,7 @@ __all__ = [
     "has_moved_keys",
     "has_untyped_parts",
     "is_equal",
+    "item_kinds",
     "may_change",
 ]
 
@@ -110,15 +111,15 @@ def _changes(value: Any, copy: Any, kinds: list[Any]) -> Iterator[str]:
     elif isinstance(value, dict) and isinstance(copy, dict):
         yield from _changed_items(value, copy, kinds)
     elif isinstance(value, (set, frozenset)) and isinstance(copy, (set, frozenset)):
-        yield from _changed_members(value, copy, _item_kinds(kinds, 0))
+        yield from _changed_members(value, copy, item_kinds(kinds, 0))
     elif isinstance(value, _COLLECTIONS) and isinstance(copy, _COLLECTIONS) and len(value) == len(copy):
         is_tuple = isinstance(copy, tuple)
-        items = _item_kinds(kinds, 0)
+        items = item_kinds(kinds, 0)
         if not is_tuple and sorted(map(id, map(type, value))) == sorted(map(id, map(type, copy))):
             # Validators may reorder a list, so pair the items by type.
             value, copy = (sorted(both, key=lambda item: id(type(item))) for both in (value, copy))
         for position, (item, copied) in enumerate(zip(value, copy, strict=True)):
-            changes = list(_changes(item, copied, _item_kinds(kinds, position) if is_tuple else items))
+            changes = list(_changes(item, copied, item_kinds(kinds, position) if is_tuple else items))
             if changes and (is_tuple or is_equal(item, copied) or not any(is_equal(item, other) for other in copy)):
                 yield from changes  # or else a validator has only moved the item
 
@@ -164,9 +165,9 @@ def _changed_items(value: dict[Any, Any], copy: dict[Any, Any], kinds: list[Any]
             "`defaultdict[str, list[int]]` with `defaultdict(list)`, or annotate it as a dict"
         )
     if any(len(members(key)) > 1 for kind in kinds for key in get_args(kind)[:1]):
-        yield from _changed_members(value, copy, _item_kinds(kinds, 0))
+        yield from _changed_members(value, copy, item_kinds(kinds, 0))
     named = {field.name: members(field.annotation) for kind in kinds for field in fields_of(kind)}  # of a TypedDict
-    items = _item_kinds(kinds, 1)
+    items = item_kinds(kinds, 1)
     for key, item in value.items():
         if key in copy:
             yield from _changes(item, copy[key], named.get(key, items))
@@ -186,7 +187,7 @@ def _has_same_default(value: defaultdict[Any, Any], copy: defaultdict[Any, Any])
     return ours is theirs or ours is None or (theirs is not None and is_equal(ours(), theirs()))
 
 
-def _item_kinds(kinds: list[Any], position: int) -> list[Any]:
+def item_kinds(kinds: list[Any], position: int) -> list[Any]:
     """Return the types that containers declare for the item at a position. The values of a dict have position 1."""
     items = []
     for kind in kinds:

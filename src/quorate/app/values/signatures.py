@@ -24,7 +24,7 @@ from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, is_equal
 from quorate.mapping import models
 
-__all__ = ["dropped_arguments", "signature_of"]
+__all__ = ["constant_default", "dropped_arguments", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
 """A longer default is ignored, because it would be sent with every call."""
@@ -53,8 +53,11 @@ class _Record(NamedTuple):
 _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
 
 
-def signature_of(parameters: Sequence[Field], codec: Codec) -> bytes:
-    """Return the signature of a method. Its first record is the list of parameters."""
+def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool = False) -> bytes:
+    """Return the signature of a method. Its first record is the list of parameters.
+
+    With ``has_notes``, a receiver may drop whatever follows the arguments for these parameters.
+    """
     if not parameters:
         return b""
     annotations: list[Any] = [None]
@@ -65,7 +68,7 @@ def signature_of(parameters: Sequence[Field], codec: Codec) -> bytes:
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
             entries[field.key] = _Entry(_encode_default(field, codec), list(map(annotations.index, inner)))
-        is_open = not records or _is_open(annotation)
+        is_open = _is_open(annotation) if records else not has_notes
         records.append(_Record(entries, None if is_open else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
     # A required field matters only if it leads to a record, or if another member of a union has a default by its name.
@@ -97,11 +100,17 @@ def _is_root_model(cls: Any) -> bool:
     return bool(getattr(cls, "__pydantic_root_model__", False))
 
 
+def constant_default(field: Field) -> Any:
+    """Return the default of a field, or NO_DEFAULT if it has none, or a factory whose results may differ."""
+    with contextlib.suppress(Exception):  # the factory may raise
+        return field.factory() if field.factory and _is_constant(field.factory) else field.default
+    return NO_DEFAULT
+
+
 def _encode_default(field: Field, codec: Codec) -> bytes:
     data = b""
-    with contextlib.suppress(Exception):  # the factory may raise, or the default may have no encoding
-        default = field.factory() if field.factory and _is_constant(field.factory) else field.default
-        if default is not NO_DEFAULT:
+    with contextlib.suppress(Exception):  # the default may have no encoding
+        if (default := constant_default(field)) is not NO_DEFAULT:
             try:
                 data = codec.encode(default)
             except ENCODING_ERRORS:  # such as a path in a model

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import functools
 import inspect
@@ -9,7 +10,6 @@ import itertools
 import os
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from hashlib import blake2b
 from types import FrameType
 from typing import Any, Final, NamedTuple, final
 
@@ -20,8 +20,9 @@ from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
-from quorate.app.values.annotations import name_of
-from quorate.app.values.fidelity import SCALARS, is_equal
+from quorate.app.values.annotations import Field, name_of
+from quorate.app.values.shapes import Shapes
+from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
@@ -76,6 +77,8 @@ class Program:
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
         self._methods: dict[Callable[..., Any], Method] = {}
+        self._starts: dict[str, Method] = {}
+        """The ``start`` of each workflow that this one has started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
         self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches(member.__code__)}))
 
@@ -89,9 +92,16 @@ class Program:
         return method
 
     def check_types(self) -> None:
-        """Raise ConfigError, or warn, if the values of a step cannot be encoded."""
+        """Raise ConfigError, or warn, if the values of a step cannot be encoded. Warn of unmarked overrides."""
         for policy in self._policies:
             self.method(policy).check_types()
+        for name, member in self._members.items():
+            base = next((base for base in self.cls.__mro__ if hasattr(vars(base).get(name), POLICY)), None)
+            if base is not None and not hasattr(member, POLICY):
+                self.cls.__quorate__.warn_once(
+                    f"{name}() overrides a step of {base.__name__} without @q.step, so its code runs again in each "
+                    f"replay: add @q.step, unless it only wraps super().{name}() and has no effects of its own"
+                )
 
     def functions(self) -> Iterator[tuple[str, Callable[..., Any]]]:
         """Yield the user's functions, with their names for the log."""
@@ -113,8 +123,11 @@ class Program:
 
     def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
         """Decode an input, a result or a signal. Raises InvalidArgument."""
+        decode = self.extensions.codec.decoder_for(type).decode
+        with contextlib.suppress(msgspec.DecodeError):  # fast path
+            return decode(data)
         try:
-            return self.extensions.codec.decode(data, type)
+            return ignoring_removed_fields(decode, type)(data)
         except msgspec.DecodeError as error:
             raise self._misfit(type, role, error) from None
 
@@ -125,37 +138,48 @@ class Program:
 
     def describe(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, bytes]:
         """Return the ``digest`` and the ``shape`` of a step's arguments."""
-        return self._digest(method, arguments, named), b""
+        if method.name == "start":
+            self._starts[method.component] = method
+        return method.step_digest(arguments, named), method.shape(arguments, named)
 
-    def difference(self, method: Method, data: bytes, digest: bytes, entry: JournalEntry) -> str | None:
-        """Return how encoded arguments with this digest differ from an entry's, or None if they match.
+    def difference(
+        self, method: Method, data: bytes, digest: bytes, entry: JournalEntry, shape: bytes = b""
+    ) -> str | None:
+        """Return how encoded arguments with this digest and shape differ from an entry's, or None if they match.
 
         The text is empty if the place of the difference is not known.
         """
-        return None if digest == entry.digest else ""
+        if digest == entry.digest:
+            return None
+        stored = entry.arguments
+        if (start := self._starts.get(method.component)) is not None:
+            stored = stored and start.unwrap(method, stored)[1]
+            method, data = start.unwrap(method, data)
+        return method.compare_steps(data, shape, stored, entry.digest, entry.shape)
 
     def describe_input(self, input: Any) -> tuple[bytes, bytes]:
         """Return the ``digest`` and the ``shape`` of a run's input."""
-        return self.extensions.codec.digest(input, models.is_generated), b""
+        return self.extensions.codec.digest(input, models.is_generated), self._input_shapes.of((input,))
 
     def input_difference(self, input: Any, record: RunRecord, stored: bytes | None) -> str | None:
         """Return how an input differs from a run's first one, which is ``stored`` unless the run has restarted."""
-        return None if self.describe_input(input)[0] == record.digest else ""
+        digest, shape = self.describe_input(input)
+        if digest == record.digest:
+            return None
+        first = None
+        if stored is not None:
+            with contextlib.suppress(InvalidArgument):
+                first = (self.decode(stored, self.input_type, "the input"),)
 
-    def _digest(self, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
-        parameters, has_defaults = _parameters(method)
-        if not (has_defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
-            return (
-                blake2b(msgspec.msgpack.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
-            )
-        values = [*arguments, *(named.get(one.name, one.default) for one in parameters[len(arguments) :])]
-        given = [
-            (position, value)
-            for position, (value, parameter) in enumerate(zip(values, parameters, strict=True))
-            if parameter.default is parameter.empty or not is_equal(value, parameter.default)
-        ]
-        return self.extensions.codec.digest(given, models.is_generated) if given else b""
+        def has_old_digest(generated: models.Omit, lacks: models.Omit) -> bool:
+            # The worker that made the digest took the caller's generated values for given ones.
+            return self.extensions.codec.digest(input, models.is_generated, lacks) == record.digest
+
+        return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
+
+    @functools.cached_property
+    def _input_shapes(self) -> Shapes:
+        return Shapes(self.extensions.codec, [Field("input", 0, self.input_type)])
 
     # Lines
 
@@ -191,12 +215,6 @@ class Program:
 
 
 _file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
-
-
-@functools.lru_cache(maxsize=4096)
-def _parameters(method: Method) -> tuple[list[inspect.Parameter], bool]:
-    parameters = list(inspect.signature(method.function).parameters.values())[1:]
-    return parameters, any(parameter.default is not parameter.empty for parameter in parameters)
 
 
 def _patches(code: Any) -> Iterator[str]:

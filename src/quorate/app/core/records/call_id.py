@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 import msgspec
 
@@ -16,6 +16,13 @@ IdempotencyKey: TypeAlias = tuple[str, int, int]
 def fingerprint(*parts: object) -> str:
     """Return 32 hexadecimal digits that identify some texts, bytes and numbers."""
     return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
+
+
+class Comparer(Protocol):
+    """The part of a method that compares a repeated call with the first one."""
+
+    def compare_calls(self, call_id: CallId, digests: set[bytes], shape: bytes) -> str | None:
+        """Return how a call differs from one with these digests and this shape, or None if it does not."""
 
 
 class CallId(msgspec.Struct, gc=False):
@@ -42,6 +49,18 @@ class CallId(msgspec.Struct, gc=False):
     """Whether the outermost call is a message."""
     request_digest: bytes = b""
     """A hash of the arguments without generated values and trailing defaults, for an ``idempotency_key=``."""
+    shape: bytes = b""
+    """What it takes to compare the arguments after their types have changed; see ``values/shapes.py``."""
+    arguments: bytes = b""
+    method: Comparer | None = None
+    """The receiver uses these two if the digests of a repeated call differ."""
+    difference: str = ""
+    """The field for which the receiver has refused a repeated call, if it is known."""
+
+    @property
+    def digests(self) -> set[bytes]:
+        """The digests that the caller has sent."""
+        return {self.digest, self.request_digest} - {b""}
 
     def nested(self, target: str) -> CallId:
         """Return the id of the next call of one method of one key. A retry derives the same ids."""

@@ -33,6 +33,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
     digest: bytes = b""
     request_digest: bytes = b""
     incarnation: int = 0
+    shape: bytes = b""
 
     def without_contents(self) -> Result:
         """Return the mark that keeps the call from running again, and nothing else."""
@@ -46,15 +47,24 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
         if self.incarnation < incarnation:
             text = "this call has taken effect before, and its result was erased with the key; it was not run again"
             raise CallFailed(text, type="ResultErased", text=text)
-        stored, given = {self.digest, self.request_digest} - {b""}, {call_id.digest, call_id.request_digest} - {b""}
-        if stored and given and stored.isdisjoint(given):
+        if (difference := self._difference(call_id)) is not None:
+            where = f" ({difference})" if difference else ""
+            call_id.difference = difference
             raise InvalidArgument(
-                "this nested call was made before with other arguments: a repeated call must pass the same ones, so do "
-                "not derive them from the time or from random numbers, or use self.send()"
+                f"this nested call was made before with other arguments{where}: a repeated call must pass the same "
+                "ones, so do not derive them from the time or from random numbers, or use self.send()"
                 if "/" in call_id.caller
-                else "this idempotency_key was used before with other arguments: use a new key for a new request"
+                else f"this idempotency_key was used before with other arguments{where}: "
+                "use a new key for a new request"
             )
         return self.value
+
+    def _difference(self, call_id: CallId) -> str | None:
+        """Return how the arguments of a repeated call differ, or None if they match. The text may be empty."""
+        stored, given = {self.digest, self.request_digest} - {b""}, call_id.digests
+        if not (stored and given and stored.isdisjoint(given)):
+            return None
+        return "" if call_id.method is None else call_id.method.compare_calls(call_id, stored, self.shape)
 
 
 class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -96,6 +96,8 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     """See :class:`CallId` for these three."""
     sender: tuple[str, Slot, bytes] | None = None
     """The component, slot and key that have sent the message, if the app releases receipts."""
+    shape: bytes = b""
+    """See :class:`CallId`."""
 
 
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):

@@ -74,7 +74,7 @@ cdef object keep_result(BaseStateView state, Changes changes, CallId call_id, ob
     caller, number = call_id.caller, call_id.number
     result = Result(
         caller, number, expires, value, call_id.lowest, call_id.digest, call_id.request_digest,
-        changes.incarnation or head.incarnation,
+        changes.incarnation or head.incarnation, call_id.shape,
     )
     if not number:
         return state._keep_apart(changes, result)
@@ -108,6 +108,7 @@ cdef bint fit(BaseStateView state, Changes changes, tuple results, object result
     cdef Head head = key.latest
     cdef tuple value = changes.fields.get("value", head.value)
     cdef double room = <double>key.store.value_max - (len(value[0]) if value else 0)
-    if room < 0 or key.size + len(result) + 2 * OVERHEAD_BYTES <= room:
+    cdef Result new = results[len(results) - 1]
+    if room < 0 or key.size + len(result) + len(new.shape) + 2 * OVERHEAD_BYTES <= room:
         return True  # a value that is too large by itself is for the store to judge
     return len(ENCODE((results, head.generations, changes.generations, head.indexed))) + OVERHEAD_BYTES <= room

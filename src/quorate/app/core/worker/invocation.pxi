@@ -111,7 +111,8 @@ cdef class BaseInvocation(Context):
             self.extra = extra
             self.id = CallId(
                 caller, number, lowest, expires + max(<double>extra.retention - self.timeout, 0.0), extra.digest, None,
-                extra.still_open, call.lowest_of_key, extra.is_for_message, extra.request_digest,
+                extra.still_open, call.lowest_of_key, extra.is_for_message, extra.request_digest, extra.shape,
+                call.arguments, method,
             )
         self.call_id = self.id
 

@@ -1,0 +1,65 @@
+"""Tells the receiver of a value which fields its pydantic models have generated, such as an id from ``uuid4``.
+
+A generated value is sent like any other, so it arrives as given. The ``start`` of a workflow has to know better,
+because the same request may come again with another such value. Its sender therefore adds the paths of those fields.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Any, final
+
+from quorate.app.values.annotations import fields_of, is_record
+from quorate.app.values.fidelity import SCALARS
+from quorate.mapping import models
+
+__all__ = ["generated_paths", "is_generated", "mark_generated", "may_be_generated"]
+
+
+@final
+class _FieldsSet(set[str]):
+    """The ``model_fields_set`` of a received model. Its items stay as they are, because stored digests use them."""
+
+    generated: frozenset[str] = frozenset()
+
+
+def is_generated(record: Any, name: str) -> bool:
+    """Return whether a model has generated a field, in this process or in the one that sent it."""
+    given = getattr(record, "__pydantic_fields_set__", None)
+    return (isinstance(given, _FieldsSet) and name in given.generated) or models.is_generated(record, name)
+
+
+def may_be_generated(record: Any, name: str) -> bool:
+    """Return whether a record is a model, and has a factory for a field."""
+    return models.is_model(type(record)) and any(one.factory and one.name == name for one in fields_of(type(record)))
+
+
+def generated_paths(value: Any) -> list[str]:
+    """Return the paths of the generated fields in a value, such as ``0.items.2.id``."""
+    return [path for path, record, name in _fields_with_factories(value, "") if is_generated(record, name)]
+
+
+def mark_generated(value: Any, paths: Iterable[str]) -> None:
+    """Make :func:`is_generated` true for the fields of a decoded value that have these paths."""
+    wanted = set(paths)
+    for path, record, name in _fields_with_factories(value, ""):
+        if path in wanted and models.is_model(type(record)):
+            given = _FieldsSet(record.model_fields_set)
+            given.generated = getattr(record.model_fields_set, "generated", given.generated) | {name}
+            object.__setattr__(record, "__pydantic_fields_set__", given)
+
+
+def _fields_with_factories(value: Any, path: str) -> Iterator[tuple[str, Any, str]]:
+    parts: Iterable[tuple[object, Any]] = ()
+    if is_record(type(value)):
+        fields = fields_of(type(value))
+        yield from ((path + field.name, value, field.name) for field in fields if field.factory)
+        parts = [(field.name, getattr(value, field.name, None)) for field in fields]
+    elif isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, (list, tuple, deque)):
+        parts = enumerate(value)
+    for step, part in parts:
+        if type(part) not in SCALARS:
+            yield from _fields_with_factories(part, f"{path}{step}.")
