@@ -294,6 +294,12 @@ def test_field_that_equals_its_default_only_after_a_removal_matches():
     assert compare(send(before, before(first(0, "a"))), send(after, after(lost(0)))) is None
 
 
+def test_int_for_a_float_matches_its_decoded_copy():
+    fields = [("price", float, REQUIRED), ("rates", list[float], REQUIRED), ("note", str, "")]
+    before, after = make_class("struct", "Item", fields), make_class("struct", "Item", fields[:2])
+    assert compare(send(before, before(5, [1], "a")), send(after, after(5, [1]))._replace(shape=b"")) is None
+
+
 def test_another_class_with_the_same_values_differs():
     cat, dog = (make_class("model", name, [("kind", Literal[name], name), ("age", int, 1)]) for name in ("cat", "dog"))
     for annotation in cat | dog, Any:

@@ -42,7 +42,7 @@ from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.generated import generated_paths, mark_generated
-from quorate.app.values.shapes import OldDigestTest, Shapes
+from quorate.app.values.shapes import OldDigestTest, Shapes, is_stored_by_name
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
@@ -275,6 +275,8 @@ class Method(BaseMethod):
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self._shapes: Final = Shapes(codec, described)
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
+        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
+        """False if arguments that are stored themselves can be compared as well without a shape."""
         self._encode_plain: Final = self._encode_arguments
         if self._has_notes:
             self._encode_arguments = lambda arguments: self._add_notes(self._encode_plain(arguments), arguments)

@@ -21,14 +21,14 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, final, get_args
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
+from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members, parts
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, contents, is_equal, item_kinds
+from quorate.app.values.fidelity import SCALARS, contents, has_untyped_parts, is_equal, item_kinds
 from quorate.app.values.generated import is_generated, may_be_generated
 from quorate.app.values.signatures import constant_default
 from quorate.mapping import models
 
-__all__ = ["OldDigestTest", "Shapes"]
+__all__ = ["OldDigestTest", "Shapes", "is_stored_by_name"]
 
 COLUMNS_MAX: Final = 200
 """With more columns, a shape has only one digest: it still ignores an added field, but not a removed one."""
@@ -68,6 +68,20 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
 _decode: Final = msgspec.msgpack.Decoder(_Shape).decode
 
 
+def is_stored_by_name(annotation: Any) -> bool:
+    """Return whether a stored value of a type can be compared without a shape, whichever fields its classes lose."""
+    for kinds, is_pydantic in parts(annotation):
+        for cls in filter(is_record, map(class_of, kinds)):
+            config = getattr(cls, "__struct_config__", None)
+            if (
+                is_pydantic
+                or issubclass(cls, tuple)
+                or (config and (config.array_like or config.forbid_unknown_fields))
+            ):
+                return False
+    return not has_untyped_parts(annotation)
+
+
 def _hash(data: bytes, size: int = _DIGEST_BYTES) -> bytes:
     return blake2b(data, digest_size=size).digest()
 
@@ -93,6 +107,11 @@ def _different_columns(old: _Shape, new: _Shape) -> set[bytes] | None:
     stored = _split(old.given + old.defaults)
     keys = {key for key, digest in _split(new.given).items() if stored.get(key) != digest}
     return keys | {key for key, digest in _split(new.defaults).items() if stored.get(key, digest) != digest} or None
+
+
+def _plain_number(value: Any) -> Any:
+    """Return 5 for 5.0, because an ``int`` that is passed for a ``float`` is converted when it is decoded."""
+    return int(value) if type(value) is float and value.is_integer() and abs(value) < 2**53 else value
 
 
 def _is_default(value: Any, default: Any) -> bool:
@@ -211,7 +230,7 @@ class _Columns:
         """Add a value and its parts. ``is_default`` says that it is a default, or lies inside of one."""
         cls = type(value)
         if cls in SCALARS or value is _ABSENT:
-            self._put(value, column, at, is_default)
+            self._put(_plain_number(value) if cls is float else value, column, at, is_default)
         elif _is_record(cls):
             self._add_record(value, cls, place, column, at, is_default)
         elif isinstance(value, dict) and place.records_of_dicts:
@@ -219,7 +238,7 @@ class _Columns:
         elif isinstance(value, dict) and not SCALARS.issuperset(map(type, itertools.chain(value, value.values()))):
             self._add_dict(value, place, column, at, is_default)
         elif isinstance(value, _SEQUENCES) and SCALARS.issuperset(map(type, value)):
-            self._put(("items", list(value)), column, at, is_default)
+            self._put(("items", list(map(_plain_number, value))), column, at, is_default)
         elif isinstance(value, _SEQUENCES):
             self._put(("list", len(value)), column, at, is_default)
             for position, item in enumerate(value):
@@ -281,8 +300,7 @@ class _Columns:
                 dumped = models.dump(record)
                 dumped = dumped.get(field.name, dumped) if isinstance(dumped, dict) else dumped
                 self._put(("digest", self._digest(dumped)), field_column, at, is_unchanged)
-        if models.is_model(cls) and cls.model_config.get("extra") == "allow":
-            extras = getattr(record, "__pydantic_extra__", None) or {}
+        if (extras := getattr(record, "__pydantic_extra__", None)) is not None:
             self.add(
                 extras, _Place([]), _Column(f"{column.name}{variant}+", column.label), at, is_default or not extras
             )

@@ -27,10 +27,12 @@ from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "Program", "StepContext", "StepPolicy"]
+__all__ = ["POLICY", "STORED_BYTES_MAX", "Program", "StepContext", "StepPolicy"]
 
 POLICY: Final = "__quorate_step__"
 NEAR_FRAMES: Final = 4
+STORED_BYTES_MAX: Final = 2048
+"""The journal must keep arguments of up to this size, because they may have no shape."""
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
@@ -140,7 +142,12 @@ class Program:
         """Return the ``digest`` and the ``shape`` of a step's arguments."""
         if method.name == "start":
             self._starts[method.component] = method
-        return method.step_digest(arguments, named), method.shape(arguments, named)
+        digest = method.step_digest(arguments, named)
+        # The receiver of a call keeps no arguments with its result, but the journal keeps short ones.
+        is_only_in_journal = not (method.needs_shape_if_stored or method.is_exactly_once)
+        if is_only_in_journal and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
+            return digest, b""
+        return digest, method.shape(arguments, named)
 
     def difference(
         self, method: Method, data: bytes, digest: bytes, entry: JournalEntry, shape: bytes = b""
