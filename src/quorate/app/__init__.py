@@ -27,20 +27,20 @@ except ImportError as error:
 from quorate.app.application import App
 from quorate.app.jobs.job import Run
 from quorate.app.model.component import Component
+from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.feed import Feed
 from quorate.app.model.functions import now, wait
-from quorate.app.model.headers import headers
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, cast, read, stream
-from quorate.app.model.retry import Retry
+from quorate.app.model.retry import GiveUp, Retry, RetryAfter
 from quorate.app.model.search import IndexNotReady
 from quorate.app.running import Running
 from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
-from quorate.app.workflows.workflow import Workflow, step, step_id
+from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, StepFailed, WaitTimeout
 
 __all__ = [
@@ -49,12 +49,14 @@ __all__ = [
     "Canceled",
     "Component",
     "Feed",
+    "GiveUp",
     "Index",
     "IndexNotReady",
     "IndexStore",
     "Listing",
     "Proceed",
     "Retry",
+    "RetryAfter",
     "Run",
     "Running",
     "Signal",
@@ -64,6 +66,7 @@ __all__ = [
     "Workflow",
     "WorkflowHandle",
     "WorkflowStatus",
+    "attempt",
     "call",
     "cast",
     "headers",

@@ -82,7 +82,7 @@ class ExpiryScan:
 
     async def _enable_expiry(self, definition: Definition) -> None:
         try:
-            await self._storage.require("expire=", NEWEST_FORMAT)
+            await self._storage.formats.require("expire=", NEWEST_FORMAT)
         except QuorateError as error:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
@@ -121,11 +121,8 @@ class ExpiryScan:
 
     def _due(self, owned: OwnedSlot) -> float:
         began, due = self._visits.get(owned.state, (0.0, 0.0))
-        return (
-            due
-            if owned.state.is_compact
-            else min(due, began + min(owned.definition.expire or math.inf, COMPACT_SECONDS))
-        )
+        interval = min(owned.definition.expire or math.inf, COMPACT_SECONDS)
+        return due if owned.state.is_compact else min(due, began + interval)
 
     async def _round(self, definition: Definition) -> None:
         storage, now, name = self._storage, self._clock.now(), definition.name

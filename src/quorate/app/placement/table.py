@@ -15,10 +15,11 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
+from quorate.api import op
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
@@ -83,6 +84,10 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the worker understands ``Extra.after``, so that several messages of a pair may be in flight."""
     version: str = ""
     """The version of the user's program, from ``App(version=)``."""
+    survived: tuple[int, ...] = ()
+    blockers: tuple[str, ...] = ()
+    """The epochs that it has lost with a session although it lived on, and the attempts that had blocked its event loop
+    then; see ``delivery/poison.py``."""
 
 
 _worker_decoder: Final = msgspec.json.Decoder(Worker)
@@ -94,9 +99,10 @@ def component_key(component: str) -> str:
     return COMPONENTS + component
 
 
-def encode_declaration(declaration: Declaration, format: int) -> bytes:
-    """Return the row of a component, with the marker that keeps out workers of a lower format."""
-    return msgspec.json.encode(Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots))
+def put_declaration(component: str, declaration: Declaration, format: int) -> op.Operation[Any]:
+    """Return the write of a component's row, with the marker that keeps out workers of a lower format."""
+    marked = Declaration(declaration.kind + MARKERS.get(format, ""), declaration.slots)
+    return op.put(component_key(component), msgspec.json.encode(marked))
 
 
 class Table:
