@@ -385,6 +385,7 @@ class Attempt:
             address, entry = site.stored.state.key.address, self.entry
             call.idempotency_key = (caller_of(address, self._id), 0, 0)
             extra.retention, extra.digest, extra.message, extra.skip = HOLD_SECONDS, step.digest, STEP, skip
+            extra.shape = step.shape
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
             extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)  # a receiver may have died
 
