@@ -73,7 +73,7 @@ class Shop:
         reasons = []
 
         def has_them():
-            reasons[:] = self.shell.json("status shop", code=None)["health"]["reasons"]
+            reasons[:] = self.shell.json("status shop", code=None)["apps"][0]["health"]["reasons"]
             return [reason["kind"] for reason in reasons] == list(kinds)
 
         until(has_them, PATIENCE)

@@ -7,6 +7,7 @@ workers' own check in ``deployment.py`` all get their answers from :meth:`Checke
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
@@ -103,7 +104,8 @@ class Checker:
         run = Replay(self.program, journal.id, journal.record, self._runtime, self._resources)
         self.replaying = journal.id
         try:
-            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries), 1):
+            # All of it counts as seen, so that q.logger is also silent behind the last outcome.
+            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize), 1):
                 if number % PASS_OUTCOMES == 0:
                     await asyncio.sleep(0)
             is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug
