@@ -506,7 +506,7 @@ class BaseIncomingMessage(BaseInvocation):
     _pair: bytes
     _sequence: int
     _is_skipped: bool
-    _is_alone: bool
+    _has_trial: bool
     _last: Receipt
     _turn_holders: int
     _poison: Any

@@ -12,7 +12,7 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, Changes, Line, TooLarge
 from quorate.app.core.records.messages import Receipt
 from quorate.app.core.records.wire import Call, SendAnswer
-from quorate.app.delivery.poison import Mark, PoisonDetector, Trial, worker_lost
+from quorate.app.delivery.poison import PoisonDetector, Trial, TrialMark, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
@@ -96,7 +96,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
     async def _prepare_trial(self, key: KeyState) -> None:
         """Store a mark that identifies this attempt if it crashes the worker; see ``poison.py``."""
-        stored = Mark(self._last.epoch, self._last.suspect == self._sequence)
+        stored = TrialMark(self._last.epoch, self._last.suspect == self._sequence)
         trial = self._poison.prepare(key.slot, f"{self._pair.decode()}/{self._sequence}", stored)
         self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
         if trial.verdict_at is not None:
@@ -105,7 +105,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
             await self._mark(key, self._last.epoch, 0)
             raise worker_lost(f"{key.shown}: {self.name}()")
         await trial.begin()
-        self._trial, self._is_alone, self._turn_holders = trial, True, 1 if self.is_answered else 2
+        self._trial, self._has_trial, self._turn_holders = trial, True, 1 if self.is_answered else 2
         if (trial.mark.epoch, trial.mark.is_alone) != stored[:2]:
             await self._mark(key, trial.mark.epoch, self._sequence if trial.mark.is_alone else 0)
         self._set_deadline(self.limit)

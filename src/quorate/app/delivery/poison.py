@@ -29,7 +29,7 @@ from quorate.app.runtime.environment import Environment
 from quorate.app.state.key import SlotState
 from quorate.errors import CallFailed, Overloaded
 
-__all__ = ["TRIAL", "Mark", "PoisonDetector", "Trial", "worker_lost"]
+__all__ = ["TRIAL", "PoisonDetector", "Trial", "TrialMark", "worker_lost"]
 
 TRIAL: Final = b"trial/"
 """The prefix of the name of a reminder's trial mark, which is stored like a result."""
@@ -43,7 +43,7 @@ VERDICT_SECONDS: Final = 5.0
 SURVIVED_MAX: Final = 256
 
 
-class Mark(NamedTuple):
+class TrialMark(NamedTuple):
     """The epoch in which an attempt has started, and how. Only steps store the last three fields."""
 
     epoch: int = 0
@@ -66,7 +66,7 @@ def worker_lost(subject: str) -> CallFailed:
 class Trial:
     """One attempt at inherited work. Store its ``mark`` before the code runs, and call :meth:`end` afterwards."""
 
-    def __init__(self, detector: PoisonDetector, name: str, mark: Mark) -> None:
+    def __init__(self, detector: PoisonDetector, name: str, mark: TrialMark) -> None:
         self.name: Final = name
         self.mark = mark
         self.verdict_at: float | None = None
@@ -115,15 +115,15 @@ class PoisonDetector:
         """Those of the marks of this session."""
         self._blocker = ""
 
-    def prepare(self, slot: SlotState, subject: str, mark: Mark) -> Trial:
+    def prepare(self, slot: SlotState, subject: str, mark: TrialMark) -> Trial:
         """Return the trial of inherited work, given its stored mark."""
         if mark.cause and self._has_survived(mark.cause, subject):
-            mark = Mark(mark.epoch)
+            mark = TrialMark(mark.epoch)
         has_died = mark.epoch not in (0, slot.epoch) and not self._has_survived(mark.epoch, subject)
         level = max(mark.level, mark.is_alone)
-        new = Mark(slot.epoch, False, level, mark.rounds, mark.cause)
+        new = TrialMark(slot.epoch, False, level, mark.rounds, mark.cause)
         if has_died:
-            new = Mark(slot.epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
+            new = TrialMark(slot.epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
         trial = Trial(self, f"{slot.epoch}/{subject}", new)
         if has_died and mark.is_alone:
             trial.verdict_at = slot.since + (0.0 if slot.storage.clock.is_manual else VERDICT_SECONDS)
@@ -180,7 +180,7 @@ class PoisonDetector:
         await self._has_waiters.wait()
         cleared = [trial for trial in self._group if trial.on_cleared is not None or not trial.mark.is_alone]
         for trial in cleared:
-            trial.mark = Mark(trial.mark.epoch, rounds=trial.mark.rounds)
+            trial.mark = TrialMark(trial.mark.epoch, rounds=trial.mark.rounds)
         # These writes go on if the group ends meanwhile. One that fails stops its attempt.
         writes = [self._tasks.start(_await(trial.on_cleared)) for trial in cleared if trial.on_cleared is not None]
         if writes:

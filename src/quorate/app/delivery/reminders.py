@@ -14,7 +14,7 @@ import msgspec
 from quorate.app.core._core import Changes
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.delivery.fair_queue import QueuePolicy
-from quorate.app.delivery.poison import TRIAL, Mark, PoisonDetector, worker_lost
+from quorate.app.delivery.poison import TRIAL, PoisonDetector, TrialMark, worker_lost
 from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
@@ -128,7 +128,7 @@ async def begin_trial(
     mark = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_Mark)
     if mark is None or mark.due != reminder.due:
         mark = _Mark(reminder.due)
-    trial = poison.prepare(key.slot, fingerprint(key.address.key, name), Mark(mark.epoch, mark.is_alone))
+    trial = poison.prepare(key.slot, fingerprint(key.address.key, name), TrialMark(mark.epoch, mark.is_alone))
     if trial.verdict_at is not None:
         if trial.verdict_at > now:
             return Later(trial.verdict_at)

@@ -3,9 +3,12 @@
 ::
 
     control.py     the queries and commands of operators, without the app's code
-    component.py   the hidden component: start, signal, cancel, and the two reminders of a run
-    driver.py      advances a loaded run, and decides what each commit contains
+    checking.py, deployment.py   replay stored runs against new code: for a command or a test, and in a worker
+    component.py   the hidden component: start, signal, cancel, resume, and the two reminders of a run
+    driver.py      the state machine of a loaded run, which decides what each commit contains
+    open_steps.py, waits.py, repair.py   its steps without an outcome, its next event, and the changes of a resume()
     attempts.py    one attempt at a step or a call
+    handover.py, detached.py   an attempt that outlasts a move: in the run's new owner, and in the former one
     stored.py      the record, the maps and the reminders of a run
     engine.py      what the runs of one worker share
     workflow.py    Workflow and @step;  handle.py: Signal, and what at() returns

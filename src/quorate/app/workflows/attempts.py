@@ -22,7 +22,7 @@ from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
-from quorate.app.delivery.poison import Mark, Trial, worker_lost
+from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
@@ -218,11 +218,11 @@ class Attempt:
             await self._invoke()
 
     @property
-    def _mark(self) -> Mark:
+    def _mark(self) -> TrialMark:
         entry = self.entry
-        return Mark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
+        return TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
 
-    def _set_mark(self, mark: Mark) -> None:
+    def _set_mark(self, mark: TrialMark) -> None:
         entry = self.entry
         entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
 
@@ -265,12 +265,13 @@ class Attempt:
         if self._trial is not None:
             self._trial.end()
         self._trial = None
-        self._set_mark(Mark())
+        self._set_mark(TrialMark())
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
         program, environment, method = site.program, site.engine.environment, step.method
-        extensions, context = program.extensions, StepContext(step.name, program, self._id, self.entry.attempts + 1)
+        context = StepContext(step.name, program, self._instance.id, self._id, self.entry.attempts + 1)
+        extensions = program.extensions
         context.runtime, context.deadline = environment.runtime, time.monotonic() + step.policy.timeout
         proceed = functools.partial(method.start, self._instance, method.decode_arguments(step.arguments))
         token, finishes = current.set(context), []

@@ -227,6 +227,8 @@ class Driver:
     async def _settle(self) -> None:
         steps = self._steps
         if steps.finished:
+            entry = steps.finished[0].entry  # the code has not acted on the outcome before it, or has failed to
+            entry.shares_commit = entry.ended is not None and not (self.is_loaded and self.steps == self._position)
             await self._store_one()
         elif self._activation.ending is not None and self._may_hand_over() and (tokens := steps.detach()):
             await self._hand_over(tokens)
@@ -309,11 +311,11 @@ class Driver:
 
     async def load(self) -> None:
         """Replay the journal. Must run in a turn of the key."""
-        record = self._stored.record
+        record, seen = self._stored.record, self.replay.position if self.is_loaded else -1
         async with self._engine.loading:
             entries = await self._read()
             self._reset()
-            for number, _ in enumerate(self.replay.replay(entries[INPUT], entries), 1):
+            for number, _ in enumerate(self.replay.replay(entries[INPUT], entries, seen=seen), 1):
                 if number % PASS_OUTCOMES == 0:
                     await asyncio.sleep(0)
         self._waits.restore(entries)
@@ -376,7 +378,7 @@ class Driver:
 
     def _deliver(self, outcomes: list[tuple[str, JournalEntry]]) -> None:
         for key, entry in outcomes:
-            if self.state == "running" and (self.replay.fault is None or entry.kind == "cancel"):
+            if self.state == "running" and (self.replay.fault is None or self.replay.can_cancel_bug):
                 self.replay.deliver(key, entry)
 
     def _in_turn(self, function: Callable[[], Awaitable[None]]) -> Awaitable[None]:
@@ -448,8 +450,7 @@ class Driver:
         stored, steps, now, size = self._stored, self._steps, self._engine.clock.now(), 0
         if self._is_cancel_due():  # an event comes first, because another outcome may end its wait
             fields["cancel"] = "raised"
-            event = "cancel", JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=stored.is_finalized)
-            outcomes.append(event)
+            outcomes.append(("cancel", self.replay.cancel_entry(now, cancels_tasks=stored.is_finalized)))
         else:
             outcomes += await self._waits.take_event(now, fields)
         for key, entry in outcomes:

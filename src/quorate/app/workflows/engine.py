@@ -18,7 +18,7 @@ from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
-from quorate.app.workflows.journal import Runner
+from quorate.app.workflows.journal import AttemptToken
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.replay import Step, runtime_for_runs
 
@@ -85,10 +85,10 @@ class Engine:
         workers = self.table.workers
         return self._worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
-    def detach(self, attempt: LocalAttempt) -> Runner:
+    def detach(self, attempt: LocalAttempt) -> AttemptToken:
         """Keep an attempt whose run moves, and return what its next owner needs to find it."""
         worker = self.table.workers[self._worker_name()]
-        return Runner(worker.name, worker.session, self.detached.add(attempt))
+        return AttemptToken(worker.name, worker.session, self.detached.add(attempt))
 
     def stop(self) -> None:
         """Start no more attempts, because the worker is stopping."""

@@ -22,6 +22,7 @@ __all__ = [
     "STEPS_MAX",
     "VERSION",
     "AttemptFailure",
+    "AttemptToken",
     "Error",
     "Journal",
     "JournalEntry",
@@ -30,7 +31,6 @@ __all__ = [
     "PatchMark",
     "Repair",
     "RunRecord",
-    "Runner",
     "Status",
     "WorkflowStatus",
     "shorten",
@@ -84,8 +84,12 @@ class Error(msgspec.Struct, frozen=True, omit_defaults=True):
         if declared := exceptions.encode(error):
             name, text = type(error).__name__, shorten(exceptions.text_of(error))
             return cls("declared", f"{name}: {text}", name, text, declared)
-        errors = [cls.of(member, exceptions) for member in members_of(error)]
-        return errors[0] if errors and None not in errors else None
+        members = members_of(error)
+        errors = [one for member in members if (one := cls.of(member, exceptions)) is not None]
+        if not errors or len(errors) < len(members):
+            return None
+        earliest = min((one.position for one in errors if one.position), default=0)  # a repair begins there
+        return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
 
     def restore(self, exceptions: Exceptions) -> Exception:
         """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
@@ -108,7 +112,7 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     text: str
 
 
-class Runner(msgspec.Struct, frozen=True, array_like=True):
+class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
     """The worker that runs an attempt, its session, and the token under which it keeps the outcome."""
 
     worker: str
@@ -146,12 +150,12 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     level: int = 0
     rounds: int = 0
     cause: int = 0
-    """The mark of a trial; see ``Mark`` in ``delivery/poison.py``."""
+    """The mark of a trial; see ``TrialMark`` in ``delivery/poison.py``."""
     shape: bytes = b""
     """What it takes to compare the arguments after their types have changed; see :meth:`Program.difference`."""
     generation: int = 0
     """The ``generation`` of the run when the step got its id."""
-    runner: Runner | None = None
+    runner: AttemptToken | None = None
     """Where an attempt goes on that began under a former owner of the run."""
     cancels_tasks: bool = False
     """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""

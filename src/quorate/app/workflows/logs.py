@@ -7,7 +7,6 @@ import logging
 from quorate.app.model.context import current
 from quorate.app.workflows.program import StepContext
 from quorate.app.workflows.replay import Replay, RunContext
-from quorate.app.workflows.steps import RunName
 
 __all__ = ["is_replaying", "logger"]
 
@@ -42,7 +41,7 @@ def _add_run(record: logging.LogRecord) -> bool:
     if isinstance(context, RunContext):
         workflow, id = context.replay.program.name, context.replay.id
     elif isinstance(context, StepContext):
-        workflow, id = context.program.name, RunName.find(context.step_id)
+        workflow, id = context.program.name, context.run_id
     vars(record).setdefault("workflow", workflow)
     vars(record).setdefault("run_id", id)
     if id and isinstance(record.msg, str):

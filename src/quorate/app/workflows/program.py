@@ -49,11 +49,12 @@ class StepPolicy(NamedTuple):
 class StepContext(Context):
     """The context of one attempt at a ``@step``. ``mistake`` is a reason for the run to be stuck, with its line."""
 
-    __slots__ = ("attempt", "mistake", "program", "step_id")
+    __slots__ = ("attempt", "mistake", "program", "run_id", "step_id")
 
-    def __init__(self, name: str, program: Program, step_id: str, attempt: int) -> None:
+    def __init__(self, name: str, program: Program, run_id: str, step_id: str, attempt: int) -> None:
         super().__init__(name)
         self.program = program
+        self.run_id = run_id
         self.step_id = step_id
         self.attempt = attempt
         self.mistake: tuple[str, str] | None = None

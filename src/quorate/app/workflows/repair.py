@@ -7,6 +7,7 @@ forgets outcomes from the last to the first, so that the next owner can start ov
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeAlias
 
@@ -102,7 +103,7 @@ def _plan_retries(
 
     def first_mismatch(without: Mapping[str, object]) -> str | None:
         replay, kept = create_replay(), {key: entry for key, entry in entries.items() if key not in without}
-        for _ in replay.replay(entries[INPUT], kept):
+        for _ in replay.replay(entries[INPUT], kept, seen=sys.maxsize):
             pass
         replay.unload()
         return (

@@ -41,7 +41,6 @@ from quorate.app.workflows.steps import (
     WAITS,
     Ending,
     Fault,
-    RunName,
     Step,
     address_of,
     different_arguments,
@@ -157,7 +156,6 @@ class Replay:
         self._settled: asyncio.Future[None] | None = None
         self._context = context = RunContext("run")
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
-        self._name = RunName.of(record.incarnation, id)
 
     # For the driver
 
@@ -473,7 +471,7 @@ class Replay:
     def _prepare_step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
         method = self.program.method(policy)
         step = self._prepare("step", method.name, method, arguments, named)
-        step.policy, step.run = policy, self._name
+        step.policy = policy
         return step
 
     def _prepare_call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Step:

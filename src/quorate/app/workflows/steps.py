@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core.records.call_id import fingerprint
@@ -16,7 +15,7 @@ from quorate.app.workflows.journal import Error, JournalEntry, Kind
 from quorate.app.workflows.program import Program, StepPolicy
 
 __all__ = [
-    "WAITS", "Ending", "Fault", "RunName", "Step", "address_of", "different_arguments", "different_step",
+    "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_step",
     "is_workflow", "why_not_a_step",
 ]  # fmt: skip
 
@@ -42,33 +41,12 @@ class Ending(NamedTuple):
 
 
 @final
-class RunName:
-    """The id of a run, for the log of its steps. It can be found while a replay or a step of that run exists."""
-
-    _known: ClassVar[weakref.WeakValueDictionary[str, RunName]] = weakref.WeakValueDictionary()
-
-    def __init__(self, id: str) -> None:
-        self.id: Final = id
-
-    @classmethod
-    def of(cls, incarnation: str, id: str) -> RunName:
-        """Return the name that all replays of an incarnation share."""
-        return cls._known.setdefault(incarnation, cls(id))
-
-    @classmethod
-    def find(cls, step_id: str) -> str:
-        """Return the id of a step's run. The id of a step begins with the incarnation."""
-        name = cls._known.get(step_id.partition("-")[0])
-        return "" if name is None else name.id
-
-
-@final
 class Step:
     """Something that the code awaits. ``key`` identifies it in the journal."""
 
     __slots__ = (
         "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
-        "method", "name", "policy", "position", "reference", "run", "shape", "since", "source", "target", "until",
+        "method", "name", "policy", "position", "reference", "shape", "since", "source", "target", "until",
     )  # fmt: skip
 
     since: float
@@ -78,7 +56,6 @@ class Step:
     method: Method
     policy: StepPolicy
     reference: Reference
-    run: RunName
 
     def __init__(self, kind: Kind, name: str, line: str, decode: Callable[[bytes], Any]) -> None:
         self.kind = kind

@@ -17,7 +17,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
     cdef readonly bint _is_skipped
     cdef public Receipt _last
     cdef public int _turn_holders  # no other suspect runs until this one is answered, and its code has ended
-    cdef public bint _is_alone
+    cdef public bint _has_trial
     cdef readonly object _poison
     cdef int64_t releases  # of the key, when the receipt was read
 
@@ -67,7 +67,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
             self._add_sweep(key, changes)
 
     cdef object _clean_up(self, state, bint has_failed):
-        return self._end_trial(state.key, has_failed) if self._is_alone else None
+        return self._end_trial(state.key, has_failed) if self._has_trial else None
 
     cpdef answer(self, result, error):
         if error is not None or self._turn_holders:
