@@ -154,7 +154,7 @@ class TestTransfer:
                 with pytest.raises(ConfigError, match="`quorate app import` has not finished"):
                     deposit(new, store)
             if count > 1:
-                assert MARKERS[3].encode() in rows_of(new, "live/components/")[0][1]
+                assert MARKERS[4].encode() in rows_of(new, "live/components/")[0][1]
             run("import", "state", "--url", new, "--store", store)
             assert deposit(new, store) == 100
         assert count > 6
