@@ -54,7 +54,7 @@ FINDINGS_MAX: Final = 1000
 _log = logging.getLogger("quorate.app")
 
 
-class _Mark(msgspec.Struct, frozen=True):
+class _ReplayMark(msgspec.Struct, frozen=True):
     version: str
     run: str | None = None
 
@@ -211,7 +211,7 @@ class _WorkflowCheck:
     def _add_finding(self, address: Address, line: str, reason: str) -> None:
         if all(line != known for known, _ in self._findings.values()):
             _log.warning("%s %r would be stuck at %s: %s", self._name, address.key.decode(), line, reason)
-        self._findings[address] = line, first_line(reason)
+        self._findings[address] = line, first_line(reason, 400)
         if len(self._findings) == 1:
             self.has_found.set()
 
@@ -224,17 +224,17 @@ class _WorkflowCheck:
             raise SessionLost("the worker has lost its session and is rejoining")
         row = f"{MARKS}{self._name}/{own.session}"
         try:
-            await self._client.put(row, msgspec.json.encode(_Mark(self._version, run)))
+            await self._client.put(row, msgspec.json.encode(_ReplayMark(self._version, run)))
             yield
         finally:
             if self._host.is_alive() and self._table.workers.get(worker, own).session == own.session:
                 await self._client.delete(row)
 
-    async def _marks_of_the_dead(self) -> list[_Mark]:
+    async def _marks_of_the_dead(self) -> list[_ReplayMark]:
         """Return the marks that workers of this version have left. Deletes those of versions that no longer run."""
         marks = []
         for row in await self._client.range(prefix=f"{MARKS}{self._name}/"):
-            mark, workers = msgspec.json.decode(row.value, type=_Mark), self._table.workers.values()
+            mark, workers = msgspec.json.decode(row.value, type=_ReplayMark), self._table.workers.values()
             if any(row.key.endswith(f"/{worker.session}".encode()) for worker in workers):
                 continue
             if mark.version == self._version:
