@@ -23,7 +23,7 @@ async def test_two_signals_with_one_key_both_arrive_once(workers):
                 await run.signal(Vote.yes, "anna", idempotency_key="a")
                 await run.signal(Vote.no, "anna", idempotency_key="a")
             for signal in (Vote.yes, Vote.no):
-                with pytest.raises(InvalidArgument, match=r"used before with other arguments: .* a new request$"):
+                with pytest.raises(InvalidArgument, match=r"before with other arguments \(value differs\): use a new"):
                     await run.signal(signal, "eve", idempotency_key="a")
             await run.signal(Vote.yes, "ben", idempotency_key="b")
             assert await run.result(timeout=PATIENCE) == ["ANNA", "BEN", "ANNA"]

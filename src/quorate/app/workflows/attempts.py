@@ -32,7 +32,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
-from quorate.app.workflows.program import Program, StepContext
+from quorate.app.workflows.program import STORED_BYTES_MAX, Program, StepContext
 from quorate.app.workflows.replay import Fault, Step, different_arguments, is_workflow
 from quorate.app.workflows.stored import StoredRun
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
@@ -40,8 +40,6 @@ from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachabl
 __all__ = ["Attempt", "Site"]
 
 FAILURES_KEPT: Final = 10
-SHOWN_BYTES_MAX: Final = 2048
-"""Longer arguments are not stored: a replay needs only their digest."""
 PREVENTED_SECONDS_MAX: Final = 10.0
 _NONE: Final = msgspec.msgpack.encode(None)
 
@@ -87,7 +85,7 @@ class Attempt:
         self.is_inherited = is_inherited
         self.entry = entry = entry or JournalEntry(step.kind, step.name, 0.0, generation=record.generation)
         entry.started, entry.line, entry.digest, entry.until = site.engine.clock.now(), step.line, step.digest, None
-        entry.arguments = step.arguments if len(step.arguments) <= SHOWN_BYTES_MAX else b""
+        entry.arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
         entry.is_compensation, entry.shape = step.is_compensation, step.shape
         self.fault: Fault | None = None
         """Why the run has to be stuck."""
@@ -379,7 +377,7 @@ class Attempt:
         if verdict == SKIPPED:
             entry.error, entry.until = msgspec.msgpack.decode(data, type=Error), None
         elif verdict == DIFFERENT:
-            self._refuse(different_arguments(step))
+            self._refuse(different_arguments(step, data.decode()))
         elif verdict == ERASED and not (is_workflow(step.reference) or self._is_abandoned):
             self._refuse(
                 f"{step.name} has taken effect, but its result was erased with its key before the run could store it: "

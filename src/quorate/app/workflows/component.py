@@ -19,7 +19,7 @@ from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
 from quorate.app.model.listing import Listing
-from quorate.app.model.methods import call, get_mark, read, stream
+from quorate.app.model.methods import call, get_mark, read, starts_run, stream
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Invocation, Refused
@@ -348,6 +348,7 @@ def define_workflow(
         await self._start(input)
 
     start.__annotations__ = {"input": program.input_type, "return": None}
+    starts_run(start)
     component = type(cls.__name__, (Runs,), {"start": call(idempotent=True)(start), "__quorate_program__": program})
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where

@@ -273,7 +273,7 @@ class Replay:
             line = self.program.first_line if other is None else other.line
             self.refuse(different_step(entry, entry.position or self.position + 1, other), line)
         elif step.digest != entry.digest:
-            difference = self.program.difference(step.method, step.arguments, step.digest, entry)
+            difference = self.program.difference(step.method, step.arguments, step.digest, entry, step.shape)
             if difference is not None:
                 self.refuse_arguments(step, difference)
                 step = None

@@ -94,7 +94,7 @@ def different_step(entry: JournalEntry, position: int, other: Step | None) -> st
     instead = "has ended" if other is None else f"awaits {other.name}"
     return (
         f"the code does not match the journal: step {position} was {entry.name} at {entry.line}, but run() {instead} "
-        f"instead. {_ADVICE}"
+        f"instead. {_ADVICE}. If no code fits all runs, repair this one with `quorate app runs resume --from-step`"
     )
 
 
