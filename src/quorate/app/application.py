@@ -399,7 +399,8 @@ class App:
         * ``provide``: resources for components, jobs and subscriptions: a dict by name, or a list by type.
         * ``ttl``: seconds without contact after which the cluster gives the worker's slots to others. The default is 5,
           or the shortest lease that the service behind the URL accepts.
-        * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots.
+        * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots, and
+          the wait for running steps of workflows. Steps that take longer are repeated elsewhere.
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values

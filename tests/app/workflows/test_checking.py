@@ -90,7 +90,8 @@ async def test_health_foretells_stuck_runs_until_they_go_on_end_or_are_stuck():
 
     async with waiting_runs(*"abcd") as client, second.run(client) as worker:
         await eventually(lambda: worker.deployment.is_idle)
-        texts = [one["text"] for one in (await health_with(client, "runs_would_be_stuck"))["health"]["reasons"]]
+        health = await health_with(client, "runs_would_be_stuck", where=lambda report: "at least" not in str(report))
+        texts = [one["text"] for one in health["health"]["reasons"]]
         assert [text.partition(" that")[0] for text in texts] == ["Visit has 1 waiting run", "Visit has 2 waiting runs"]
         await eventually(lambda: gauges() == [1, 2])
         assert sorted(second.replays) == [*"abcd"]
