@@ -400,9 +400,13 @@ def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
     if kind == "index":
         return b"search/%b/%b%b" % (address.component.encode(), name, address.key)
     if kind == "reminder":
-        prefix = _slot_prefix("reminders", (address.component, address.slot))
-        return f"{prefix}{quote(name, safe='')}/".encode() + address.key
+        return _reminder_folder(address.component, address.slot, name) + address.key
     return _entry_folder(address, kind) + name
+
+
+@functools.lru_cache(maxsize=4096)  # most keys of a slot use the same few names
+def _reminder_folder(component: str, slot: int | str, name: bytes) -> bytes:
+    return f"{_slot_prefix('reminders', (component, slot))}{quote(name, safe='')}/".encode()
 
 
 @functools.lru_cache(maxsize=1024)  # percent-encoding a key is slow, and a message needs three rows

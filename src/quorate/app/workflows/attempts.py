@@ -44,6 +44,11 @@ PREVENTED_SECONDS_MAX: Final = 10.0
 _NONE: Final = msgspec.msgpack.encode(None)
 
 
+@functools.lru_cache(maxsize=1024)  # the runs of a workflow have the same steps
+def _id_within_run(key: str, generation: int) -> str:
+    return (fingerprint(key, generation) if generation else fingerprint(key))[:16]
+
+
 class Site(NamedTuple):
     """What the attempts of a loaded run share. ``on_end`` gets an attempt's fault, or an error of the run's store."""
 
@@ -92,8 +97,7 @@ class Attempt:
         self.has_result = self.is_executing = self.is_stopped = self._is_late = False
         self._is_abandoned = step.is_abandoned
         """The flag of the step cannot serve, because unloading the run sets it too."""
-        name = fingerprint(step.key, entry.generation) if entry.generation else fingerprint(step.key)
-        self._id = f"{record.incarnation}-{name[:16]}"
+        self._id = f"{record.incarnation}-{_id_within_run(step.key, entry.generation)}"
         self._site = site
         self._instance = instance
         self._interruptible: asyncio.Task[Any] | None = None
@@ -203,7 +207,8 @@ class Attempt:
 
     async def _run_step(self) -> None:
         site, entry = self._site, self.entry
-        limits, needs_trial = site.engine.limits(site.program, self.step), self.is_inherited or any(self._mark)
+        limits = site.engine.limits(site.program, self.step)
+        needs_trial = self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds
         if not (limits or needs_trial):
             await self._invoke()
             return
@@ -215,21 +220,17 @@ class Attempt:
             entry.started = site.engine.clock.now()
             await self._invoke()
 
-    @property
-    def _mark(self) -> TrialMark:
-        entry = self.entry
-        return TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
-
     def _set_mark(self, mark: TrialMark) -> None:
         entry = self.entry
         entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
 
     async def _begin_trial(self) -> bool:
         """Store a mark that identifies this attempt if it crashes the worker, and return whether it may run."""
-        site = self._site
-        trial = site.engine.poison.prepare(site.stored.state.key.slot, self._id, self._mark)
+        site, entry = self._site, self.entry
+        mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
+        trial = site.engine.poison.prepare(site.stored.state.key.slot, self._id, mark)
         if trial.verdict_at is not None and trial.verdict_at > site.engine.clock.now():
-            self.entry.until = trial.verdict_at
+            entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
             self._set_mark(trial.mark._replace(epoch=0, cause=0))  # it stays a suspect

@@ -195,22 +195,24 @@ class Driver:
             await self._in_turn(self.load)
 
     async def _run(self) -> None:
-        replay, steps, waits, now = self.replay, self._steps, self._waits, self._engine.clock.now()
+        replay, steps, waits, clock = self.replay, self._steps, self._waits, self._engine.clock
         if self._engine.replays_always and self._may_reload():
             self.state = "loading"
             return
         must_commit = replay.fault or replay.ending or replay.has_new_patches or self._is_cancel_due()
         if not must_commit:
-            steps.launch(replay, now)
-        finished = steps.finished
-        if must_commit or waits.has_event(now) or not steps.has_work:
+            steps.launch(replay, clock)
+        finished, has_waits = steps.finished, replay.waits or replay.new_waits
+        if must_commit or (has_waits and waits.has_event(clock.now())) or not steps.has_work:
             await self._commit()
         elif len(finished) == 1 and finished[0].entry.ended is not None:
             self._deliver([await self._store_one()])
         elif finished:
             await self._commit()
+        elif has_waits or steps.paused:
+            await self._sleep(min(waits.next_time, steps.next_time) - clock.now())
         else:
-            await self._sleep(min(waits.next_time, steps.next_time) - now)
+            await self._sleep(math.inf)
 
     async def _rest(self) -> None:
         if self._position >= LINGER_STEPS and not self._engine.replays_always:
@@ -472,7 +474,7 @@ class Driver:
     async def _store_progress(self, fields: dict[str, Any], has_outcomes: bool) -> None:
         """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
         stored, steps, replay = self._stored, self._steps, self.replay
-        is_waiting = not (has_outcomes or steps.is_due(replay, self._engine.clock.now()))
+        is_waiting = not (has_outcomes or steps.is_due(replay, self._engine.clock))
         fields.update(status="running", is_waiting=is_waiting, waits=(), timer=None)
         if is_waiting:
             shown = itertools.chain(steps.paused.values(), map(entry_of, replay.waits.values()))

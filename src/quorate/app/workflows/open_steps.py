@@ -16,6 +16,7 @@ from typing import Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.model.clock import Clock
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.handover import RemoteAttempt
 from quorate.app.workflows.journal import KEPT, JournalEntry
@@ -85,13 +86,14 @@ class OpenSteps:
         """Whether an attempt is under way, or is held back only because the worker is stopping."""
         return bool(self.running or self.finished or self._due)
 
-    def is_due(self, replay: Replay, now: float) -> bool:
+    def is_due(self, replay: Replay, clock: Clock) -> bool:
         """Return whether an attempt is under way or should start."""
-        self._find_due(replay, now)
+        self._find_due(replay, clock)
         return self.has_work
 
-    def _find_due(self, replay: Replay, now: float) -> None:
+    def _find_due(self, replay: Replay, clock: Clock) -> None:
         keys, replay.changed = self._due + replay.changed, []
+        now = clock.now() if self.paused else -math.inf
         while self._pauses and self.next_time <= now:
             keys.append(heapq.heappop(self._pauses)[1])
         self._due = []
@@ -107,10 +109,10 @@ class OpenSteps:
             elif not (step.is_abandoned and any(attempt.key == key for attempt in self.finished)):
                 self._due.append(key)
 
-    def launch(self, replay: Replay, now: float) -> None:
+    def launch(self, replay: Replay, clock: Clock) -> None:
         """Start the attempts that are due, unless the worker is stopping."""
         if replay.changed or self._due or self._pauses:
-            self._find_due(replay, now)
+            self._find_due(replay, clock)
         if not self._due or self.site.engine.is_stopping:
             return
         due, self._due = self._due, []
@@ -138,7 +140,8 @@ class OpenSteps:
                 del self.running[attempt.key]
                 if attempt.has_result:
                     self.finished.append(attempt)
-                    self._report(attempt.entry, site)
+                    if attempt.entry.failures:
+                        self._report(attempt.entry, site)
                 elif attempt.fault is None and not attempt.is_stopped:
                     if attempt.is_inherited:
                         self._inherited.add(attempt.key)
@@ -148,16 +151,12 @@ class OpenSteps:
     @staticmethod
     def _report(entry: JournalEntry, site: Site) -> None:
         """List a failing step among the worker's problems until it has an outcome."""
-        if entry.failures:
-            problems, subject = (
-                site.engine.environment.problems,
-                (site.activation.owned, site.activation.key, entry.name),
-            )
-            if entry.ended is None:
-                failures = entry.attempts + entry.prevented
-                problems.add(*subject, entry.failures[-1].text, failures=failures, retry_at=entry.until)
-            else:
-                problems.remove(*subject)
+        problems, subject = site.engine.environment.problems, (site.activation.owned, site.activation.key, entry.name)
+        if entry.ended is None:
+            failures = entry.attempts + entry.prevented
+            problems.add(*subject, entry.failures[-1].text, failures=failures, retry_at=entry.until)
+        else:
+            problems.remove(*subject)
 
     def stop(self, is_chosen: Callable[[AnyAttempt], bool] | None = None) -> None:
         """End attempts without a result, by default all of them."""
