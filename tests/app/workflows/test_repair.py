@@ -222,3 +222,22 @@ async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, mo
     await world.rig.start_worker()
     assert await run.result(timeout=PATIENCE) == list(range(20))
     assert len(world.ids) == len(set(world.ids)) == 80
+
+
+@pytest.mark.parametrize("from_step", [None, 1])
+@in_world
+async def test_resumed_run_gets_the_result_of_a_child_that_ended_while_it_was_failed(world, from_step):
+    async def parent(self, input):
+        await world.Flow.at("child").start(None)
+        await self.do("broken")
+        return await world.Flow.at("child").result()
+
+    world.scripts["child"] = lambda self, input: self.go.wait()
+    run = await fail(world, parent, broken=3)
+    await world.Flow.at("child").signal(world.Flow.go, "late")
+    await world.rig.settle()
+    assert await world.status_of(run) == "failed"
+    await run.resume(from_step=from_step)
+    await world.rig.settle()
+    assert await world.status_of(run) == "completed"
+    assert await run.result(timeout=PATIENCE) == "late"

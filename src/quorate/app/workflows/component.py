@@ -260,7 +260,11 @@ class Runs(Component[str]):
         """Keep the outcome of a child, unless this run cannot ask for it any more."""
         stored = await self._load()
         self.__quorate_program__.extensions.resume(stored.record.headers if stored.exists else None)
-        if stored.exists and stored.record.ended is None and stored.record.incarnation == incarnation:
+        if not stored.exists or stored.record.incarnation != incarnation:
+            return
+        if stored.record.status == "failed":  # it may be resumed, and the child sends its outcome only once
+            await stored.journal.put(CHILD + step, outcome)
+        elif stored.record.ended is None:
             await stored.journal.put(CHILD + step, outcome)
             await self._wake()
             if self._driver is not None:
