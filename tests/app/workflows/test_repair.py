@@ -241,3 +241,20 @@ async def test_resumed_run_gets_the_result_of_a_child_that_ended_while_it_was_fa
     await world.rig.settle()
     assert await world.status_of(run) == "completed"
     assert await run.result(timeout=PATIENCE) == "late"
+
+
+@in_world
+async def test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_run(world):
+    async def script(self, input):
+        await self.do("first")
+        try:
+            return await self.do("broken")
+        except q.StepFailed:
+            if self.patched("alert"):
+                await self.do("alert")
+            raise
+
+    run = await fail(world, script, broken=3)
+    await run.resume()
+    await world.rig.settle()
+    assert (await world.status_of(run), world.log) == ("completed", ["broken"])

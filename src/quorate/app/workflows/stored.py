@@ -184,9 +184,12 @@ class StoredRun:
         if self.record.ended is not None:
             await self.journal.delete(END)
             self._outcome = None
+        marks = self.record.patch_marks
+        if from_step is None:  # without the failure, the code does not reach the patches in its handlers
+            marks = {name: mark for name, mark in marks.items() if mark.position < position}
         await self.save(
             repairs=self.note_repair(from_step, position), is_repairing=True, generation=self.record.generation + 1,
-            status="running", ended=None, timer=None, reason="", line="",
+            status="running", ended=None, timer=None, reason="", line="", patch_marks=marks,
         )  # fmt: skip
 
     async def end_repair(self, steps: int) -> None:
