@@ -258,3 +258,21 @@ async def test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_ru
     await run.resume()
     await world.rig.settle()
     assert (await world.status_of(run), world.log) == ("completed", ["broken"])
+
+
+@in_world
+async def test_run_that_restarts_after_a_repair_starts_its_child_again(world):
+    async def script(self, is_second):
+        await world.Flow.at("child").start(None)
+        result = await world.Flow.at("child").result()
+        if is_second:
+            return result
+        await self.do("broken")
+        await self.sleep(3 * DAY)  # the child is erased
+        self.restart(True)
+
+    world.scripts["child"] = lambda self, input: self.do("child")
+    run = await fail(world, script, broken=3)
+    await run.resume(from_step=1)
+    await world.rig.clock.advance(3.5 * DAY)
+    assert (await world.status_of(run), world.log) == ("completed", ["broken", "child"])

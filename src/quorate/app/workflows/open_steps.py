@@ -45,7 +45,7 @@ class OpenSteps:
 
     def clear(self) -> None:
         """Forget the steps of an earlier replay, none of which is running."""
-        self.paused, self._pauses, self._due = {}, [], []
+        self.paused, self._pauses, self._due, self._kept = {}, [], [], {}
 
     def restore(self, entries: Mapping[str, JournalEntry], replay: Replay, *, is_inherited: bool) -> None:
         """Take the open entries of a journal. ``is_inherited``: they may have been running when a worker died."""
