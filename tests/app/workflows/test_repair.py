@@ -8,7 +8,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
-from quorate.app.workflows import repair
+from quorate.app.workflows import driver, repair
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable
@@ -276,3 +276,27 @@ async def test_run_that_restarts_after_a_repair_starts_its_child_again(world):
     await run.resume(from_step=1)
     await world.rig.clock.advance(3.5 * DAY)
     assert (await world.status_of(run), world.log) == ("completed", ["broken", "child"])
+
+
+@in_world(workers=1)
+async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run(world, monkeypatch):
+    async def script(self, input):
+        await self.do("first")
+        return results[len(world.log)]
+
+    async def commit_later(self):
+        await world.gates["commit"].wait()
+        await driver.Driver._commit(self)
+
+    results = {2: "repaired"}
+    run = await world.run(script)
+    await world.assert_stuck(run, "KeyError")
+    monkeypatch.setitem(driver._ACTIONS, "resuming", commit_later)
+    await world.rig.kill(world.rig.running)
+    starting = asyncio.ensure_future(world.rig.start_worker())
+    await world.gates["commit"].reached()
+    await run.resume(from_step=1)
+    world.gates["commit"].open()
+    await starting
+    await world.rig.settle()
+    assert (await world.status_of(run), world.log) == ("completed", ["first", "first"])

@@ -11,8 +11,8 @@
 * resuming: the code is in memory, but no attempt starts before a commit has said that the run has work to do.
 * running: it starts the steps that the code awaits, stores their outcomes, and hands them to the code.
 * resting: the record says that the run waits. A run with a long journal stays in memory for a while.
-* settling: the run is stuck, or its key is being deactivated. No code runs and no attempt starts, but the attempts that
-  are under way are stored or handed over. Every earlier state may lead here.
+* settling: the run is stuck or needs a repair, or its key is being deactivated. No code runs and no attempt starts, but
+  the attempts that are under way are stored or handed over. Every earlier state may lead here.
 * stopped: it writes nothing more. Every state may lead here, as when a commit fails or the run ends.
 
 Only the driver assigns positions to outcomes, and the code sees an outcome only after its commit. The outcome of a
@@ -100,6 +100,8 @@ class Driver:
 
     def poke(self) -> None:
         """Look for signals, outcomes of children, a cancel and due timers, once the running call has committed."""
+        if self.state == "resuming" and self._stored.record.is_repairing:  # it has loaded the journal before the repair
+            self.state = "settling"
         if self.state == "resting":
             self.state = "resuming"
         elif self.state == "settling" and self._stored.record.status == "running":  # the next driver collects them
