@@ -1,5 +1,7 @@
 """A step decides about its retry, and the errors of requests say what is wrong with the run."""
 
+import asyncio
+import contextlib
 import pytest
 
 import quorate.app as q
@@ -106,3 +108,21 @@ def test_step_may_have_a_name_that_the_handle_has_gained():
 async def test_unknown_method_of_a_run_lists_only_the_public_ones(world):
     with pytest.raises(AttributeError, match=r"'do': use start, signal, cancel, resume, status or result$"):
         world.Flow.at("run").do  # noqa: B018
+
+
+@in_world
+async def test_last_attempt_that_fails_after_a_cancel_does_not_make_the_run_stuck(world):
+    async def fail_when_interrupted(self):
+        if q.attempt() == 2:
+            with contextlib.suppress(asyncio.CancelledError):
+                await world.act("gate")
+        raise ConnectionError("the connection was closed")
+
+    world.scripts["step"] = fail_when_interrupted
+    run = await world.run(lambda self, input: self.insist("step"))
+    advancing = asyncio.ensure_future(world.rig.clock.advance(10))
+    await world.gates["gate"].reached()
+    await run.cancel()
+    await advancing
+    await world.rig.settle()
+    assert await world.status_of(run) == "canceled"

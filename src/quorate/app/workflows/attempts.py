@@ -193,7 +193,7 @@ class Attempt:
             entry.until = now + policy.pause_after(entry.attempts, clock)
             return
         message = f"{step.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
-        if step.kind == "step" and step.policy.on_exhausted == "stuck":
+        if step.kind == "step" and step.policy.on_exhausted == "stuck" and not self._is_abandoned:
             entry.attempts, entry.until = 0, now
             self._refuse(f"{message}; remove the cause, and resume the run")
         else:
