@@ -300,3 +300,24 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
     await starting
     await world.rig.settle()
     assert (await world.status_of(run), world.log) == ("completed", ["first", "first"])
+
+
+@in_world
+async def test_compensation_that_gave_up_at_its_first_attempt_counts_as_run(world):
+    async def undo(self):
+        if world.log.count("decline") == 1:
+            raise q.GiveUp("only half of it was undone")
+
+    async def script(self, input):
+        await self.do("first")
+        self.on_failure(self.evaluate, "undo")
+        await self.do("decline")
+
+    world.scripts["undo"] = undo
+    run = await world.run(script)
+    await world.assert_stuck(run, "only half")
+    with pytest.raises(InvalidArgument, match="has run a compensation"):
+        await run.resume(from_step=2)
+    await run.resume(from_step=1)
+    with pytest.raises(Declined):
+        await run.result(timeout=PATIENCE)

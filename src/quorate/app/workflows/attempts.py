@@ -181,6 +181,7 @@ class Attempt:
         entry.attempts += 1
         is_declared = 0 < len(failure._declared) <= self._site.stored.value_max
         if (is_declared or is_last) and step.is_compensation:
+            entry.until = clock.now()  # so that the entry is stored, and a repair sees that a compensation has run
             self._refuse(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
             return
         if is_declared:
