@@ -265,11 +265,11 @@ async def test_run_that_restarts_after_a_repair_starts_its_child_again(world):
     async def script(self, is_second):
         await world.Flow.at("child").start(None)
         result = await world.Flow.at("child").result()
-        if is_second:
-            return result
-        await self.do("broken")
-        await self.sleep(3 * DAY)  # the child is erased
-        self.restart(True)
+        if not is_second:
+            await self.do("broken")
+            await self.sleep(3 * DAY)  # the child is erased
+            self.restart(True)
+        return result
 
     world.scripts["child"] = lambda self, input: self.do("child")
     run = await fail(world, script, broken=3)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+
 import pytest
 
 import quorate.app as q
