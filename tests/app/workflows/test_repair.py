@@ -8,7 +8,7 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_world
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument
-from quorate.app.workflows import repair
+from quorate.app.workflows import driver, repair
 from quorate.errors import NoSuchRun, RunEnded
 
 pytestmark = pytest.mark.portable
@@ -222,3 +222,102 @@ async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, mo
     await world.rig.start_worker()
     assert await run.result(timeout=PATIENCE) == list(range(20))
     assert len(world.ids) == len(set(world.ids)) == 80
+
+
+@pytest.mark.parametrize("from_step", [None, 1])
+@in_world
+async def test_resumed_run_gets_the_result_of_a_child_that_ended_while_it_was_failed(world, from_step):
+    async def parent(self, input):
+        await world.Flow.at("child").start(None)
+        await self.do("broken")
+        return await world.Flow.at("child").result()
+
+    world.scripts["child"] = lambda self, input: self.go.wait()
+    run = await fail(world, parent, broken=3)
+    await world.Flow.at("child").signal(world.Flow.go, "late")
+    await world.rig.settle()
+    assert await world.status_of(run) == "failed"
+    await run.resume(from_step=from_step)
+    await world.rig.settle()
+    assert await world.status_of(run) == "completed"
+    assert await run.result(timeout=PATIENCE) == "late"
+
+
+@in_world
+async def test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_run(world):
+    async def script(self, input):
+        await self.do("first")
+        try:
+            return await self.do("broken")
+        except q.StepFailed:
+            if self.patched("alert"):
+                await self.do("alert")
+            raise
+
+    run = await fail(world, script, broken=3)
+    await run.resume()
+    await world.rig.settle()
+    assert (await world.status_of(run), world.log) == ("completed", ["broken"])
+
+
+@in_world
+async def test_run_that_restarts_after_a_repair_starts_its_child_again(world):
+    async def script(self, is_second):
+        await world.Flow.at("child").start(None)
+        result = await world.Flow.at("child").result()
+        if not is_second:
+            await self.do("broken")
+            await self.sleep(3 * DAY)  # the child is erased
+            self.restart(True)
+        return result
+
+    world.scripts["child"] = lambda self, input: self.do("child")
+    run = await fail(world, script, broken=3)
+    await run.resume(from_step=1)
+    await world.rig.clock.advance(3.5 * DAY)
+    assert (await world.status_of(run), world.log) == ("completed", ["broken", "child"])
+
+
+@in_world(workers=1)
+async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run(world, monkeypatch):
+    async def script(self, input):
+        await self.do("first")
+        return results[len(world.log)]
+
+    async def commit_later(self):
+        await world.gates["commit"].wait()
+        await driver.Driver._commit(self)
+
+    results = {2: "repaired"}
+    run = await world.run(script)
+    await world.assert_stuck(run, "KeyError")
+    monkeypatch.setitem(driver._ACTIONS, "resuming", commit_later)
+    await world.rig.kill(world.rig.running)
+    starting = asyncio.ensure_future(world.rig.start_worker())
+    await world.gates["commit"].reached()
+    await run.resume(from_step=1)
+    world.gates["commit"].open()
+    await starting
+    await world.rig.settle()
+    assert (await world.status_of(run), world.log) == ("completed", ["first", "first"])
+
+
+@in_world
+async def test_compensation_that_gave_up_at_its_first_attempt_counts_as_run(world):
+    async def undo(self):
+        if world.log.count("decline") == 1:
+            raise q.GiveUp("only half of it was undone")
+
+    async def script(self, input):
+        await self.do("first")
+        self.on_failure(self.evaluate, "undo")
+        await self.do("decline")
+
+    world.scripts["undo"] = undo
+    run = await world.run(script)
+    await world.assert_stuck(run, "only half")
+    with pytest.raises(InvalidArgument, match="has run a compensation"):
+        await run.resume(from_step=2)
+    await run.resume(from_step=1)
+    with pytest.raises(Declined):
+        await run.result(timeout=PATIENCE)

@@ -185,6 +185,7 @@ class Attempt:
         entry.attempts += 1
         is_declared = 0 < len(failure._declared) <= self._site.stored.value_max
         if (is_declared or is_last) and step.is_compensation:
+            entry.until = clock.now()  # so that the entry is stored, and a repair sees that a compensation has run
             self._refuse(f"the compensation {step.name} raised {name}: {text}; remove the cause, and resume the run")
             return
         if is_declared:
@@ -197,7 +198,7 @@ class Attempt:
             entry.until = now + policy.pause_after(entry.attempts, clock)
             return
         message = f"{step.name} failed after {entry.attempts} attempt{'s' * (entry.attempts > 1)}: {name}: {text}"
-        if step.kind == "step" and step.policy.on_exhausted == "stuck":
+        if step.kind == "step" and step.policy.on_exhausted == "stuck" and not self._is_abandoned:
             entry.attempts, entry.until = 0, now
             self._refuse(f"{message}; remove the cause, and resume the run")
         else:
