@@ -103,7 +103,7 @@ def shop(url, tmp_path):
 
 
 def test_reader_deploys_four_versions_and_repairs_a_run(shop):
-    start_o1, check, start_o2, signal_o2, show_o2, resume_o2 = "".join(read_blocks("sh")).splitlines()
+    start_o1, check, start_o2, show_o2, resume_o2 = "".join(read_blocks("sh")).splitlines()
 
     def check_runs(code):
         return {group["outcome"]: group["ids"] for group in shop.json(check, code)["groups"]}
@@ -143,22 +143,21 @@ def test_reader_deploys_four_versions_and_repairs_a_run(shop):
     shop.edit("4")
     assert check_runs(code=1) == {"becomes_stuck": ["o2"]}
     shop.deploy()
-    assert "only stuck and failed runs can be resumed" in shop.run(f"{resume_o2} --yes", code=2).stderr
+    assert "is not stuck" in shop.run(f"{resume_o2} --yes".replace("o2", "o1"), code=2).stderr
 
-    shop.run(signal_o2)
-    shop.await_run("o2", "stuck")
-    assert "unread signals: 1 of packed" in shop.run(show_o2).stdout
+    assert "screen" in shop.run(show_o2).stdout
     question = shop.run(resume_o2, code=2).stderr
     assert [line.split()[:3] for line in question.splitlines() if line[:1].isdigit()] == [
         ["1", "step", "screen"],
         ["2", "step", "charge"],
     ]
     shop.run(f"{resume_o2} --yes")
-    shop.await_run("o2", "completed")
+    shop.await_run("o2", "running", ["signal packed"])
     shop.await_health("healthy")
 
-    shop.run("quorate app runs signal shop Checkout o1 packed true")
-    shop.await_run("o1", "completed")
+    for id in "o1", "o2":
+        shop.run(f"quorate app runs signal shop Checkout {id} packed true")
+        shop.await_run(id, "completed")
     shop.stop()
     assert len(shop.printed("charging", "o1")) == 1
     assert shop.printed("screening") == ["screening o2", "screening o2"]

@@ -321,3 +321,70 @@ async def test_compensation_that_gave_up_at_its_first_attempt_counts_as_run(worl
     await run.resume(from_step=1)
     with pytest.raises(Declined):
         await run.result(timeout=PATIENCE)
+
+
+@pytest.mark.parametrize("steps_before", [0, 1])
+@in_world
+async def test_wait_that_has_timed_out_gets_its_whole_time_again(world, steps_before):
+    async def script(self, input):
+        for _ in range(steps_before):
+            await self.do("charge")
+        return await self.go.wait(timeout=50)
+
+    run = await fail(world, script)
+    await run.resume(from_step=steps_before + 1)
+    await world.rig.clock.advance(49)
+    await world.rig.crash(run)
+    await run.signal(world.Flow.go, "late")
+    assert (await run.result(timeout=PATIENCE), world.log) == ("late", [])
+
+
+@in_world
+async def test_failure_that_the_run_has_handled_keeps_its_fallback(world):
+    async def branch(self):
+        await self.sleep(5)
+        try:
+            return await self.do("primary")
+        except q.StepFailed:
+            return await self.do("fallback")
+
+    async def script(self, input):
+        results = await asyncio.gather(self.do("broken"), branch(self), return_exceptions=True)
+        if isinstance(results[0], Exception):
+            raise results[0]
+        return results
+
+    run = await fail(world, script, broken=3, primary=100)
+    await run.resume()
+    assert (await run.result(timeout=PATIENCE), world.log) == (["BROKEN", "FALLBACK"], ["broken"])
+
+
+@in_world
+async def test_steps_that_failed_together_before_a_clean_up_are_all_tried_again(world):
+    async def script(self, input):
+        try:
+            return await asyncio.gather(self.do("first"), self.do("second"))
+        finally:
+            await self.do("close")
+
+    run = await fail(world, script, first=3, second=3)
+    await run.resume()
+    assert await run.result(timeout=PATIENCE) == ["FIRST", "SECOND"]
+    assert sorted(world.log) == ["close", "first", "second"]
+
+
+@in_world
+async def test_waiting_run_is_repaired_only_if_it_would_be_stuck(world):
+    async def script(self, input):
+        for name in steps:
+            await self.do(name)
+        return await self.go.wait()
+
+    steps = ["charge"]
+    run = await world.run(script)
+    with pytest.raises(InvalidArgument, match="is not stuck"):
+        await run.resume(from_step=1)
+    steps = ["screen", "charge"]
+    await run.resume(from_step=1)
+    await run.signal(world.Flow.go, "go")
+    assert (await run.result(timeout=PATIENCE), world.log) == ("go", ["charge", "screen", "charge"])

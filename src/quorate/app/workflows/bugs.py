@@ -39,7 +39,7 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
     while members := members_of(error):
         error = next(member for member in members if Error.of(member, exceptions) is None)
     line = program.line_in(reversed(list(traceback.walk_tb(error.__traceback__))))
-    reason = f"{subject} raised {type(error).__name__}: {exceptions.text_of(error)}"
+    reason = f"{subject} raised {type(error).__name__}: {exceptions.text_of(error)}".removesuffix(": ")
     if type(error) is RuntimeError and _is_from_asyncio(error):
         reason += "; if it awaits an object of the worker's event loop, move that into a @q.step"
     return Fault(shorten(reason), line or program.first_line, error)

@@ -305,7 +305,8 @@ class Runs(Component[str]):
 
     async def _repair(self, from_step: int | None) -> None:
         record, stored, shown = await self._record(), self._stored, repr(self._activation)
-        if record.status != "failed" and (await self._record(is_running=True)).status != "stuck":
+        is_stopped = record.status == "failed" or (await self._record(is_running=True)).status == "stuck"
+        if not (is_stopped or (from_step is not None and await self._would_be_stuck())):
             raise Refused(InvalidArgument(f"{shown} is not stuck and has not failed, so nothing was changed"))
         with _refusing():
             position = find_position(shown, {key: entry async for key, entry in stored.journal.items()}, from_step)
@@ -314,6 +315,18 @@ class Runs(Component[str]):
                 raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
             await stored.begin_repair(from_step, position)
             await self._wake()
+
+    async def _would_be_stuck(self) -> bool:
+        """Return whether the run waits, and this worker's code does not match its journal."""
+        if self._driver is not None or not self._stored.record.is_waiting:
+            return False
+        driver = self._create_driver()
+        try:
+            await driver.load()
+            return driver.replay.fault is not None
+        finally:
+            driver.stop()
+            driver.unload()
 
     @call(idempotent=True)
     async def terminate(self) -> None:

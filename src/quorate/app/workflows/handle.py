@@ -166,7 +166,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """Continue a stuck run, or a failed one that has run no compensation. Its failed steps get fresh attempts.
 
         With ``from_step``, the run forgets its outcomes from that position of ``quorate app runs show`` on. Those steps
-        and calls **take effect again**, under new ids. After a compensation has run, only 1 is allowed.
+        and calls **take effect again**, under new ids. After a compensation has run, only 1 is allowed. This also
+        works for a run that still waits, but would be stuck.
 
         Raises NoSuchRun, RunEnded if the run has completed or was canceled, InvalidArgument if it cannot continue in
         this way, and Unsupported if that needs ``quorate app finalize``.

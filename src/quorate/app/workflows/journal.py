@@ -159,6 +159,8 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """Where an attempt goes on that began under a former owner of the run."""
     cancels_tasks: bool = False
     """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
+    resumed: float = 0.0
+    """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
 
     @property
     def size(self) -> int:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, TypeAlias
+from collections.abc import Awaitable, Callable, Container, Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
 
 from quorate.app.workflows.journal import END, INPUT, KEPT, JournalEntry, shorten
 from quorate.app.workflows.replay import Replay
@@ -23,6 +25,13 @@ Entries: TypeAlias = Mapping[str, JournalEntry]
 CLEAN_UP_STEPS_MAX: Final = 20
 """How many steps a failed run forgets that it has reached only because of the failure, as in a ``finally`` block."""
 _ATTEMPTED: Final = ("step", "call", "read")
+
+
+class _Result(NamedTuple):
+    """How a trial replay has ended. ``mismatch`` is the key of the outcome at which it has a fault, if it has one."""
+
+    mismatch: str | None
+    is_ending: bool
 
 
 def find_position(shown: str, entries: Entries, from_step: int | None) -> int:
@@ -77,11 +86,13 @@ async def apply_repair(
             await in_turn(functools.partial(_rewrite, stored, entries, batch))
             batch, size = {}, 0
         batch[key], size = replacement, size + entries[key].size
-    last = max((entry.position for key, entry in entries.items() if key not in changes), default=0)
+    await in_turn(functools.partial(_rewrite, stored, entries, batch))
+    last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
 
     async def finish() -> None:
-        await _rewrite(stored, entries, batch)
-        await stored.end_repair(last)
+        if repair.from_step is not None:  # or a wait that has timed out would do so again at once
+            await stored.write(last, msgspec.structs.replace(entries[last], resumed=repair.at))
+        await stored.end_repair(entries[last].position)
 
     await in_turn(finish)
 
@@ -101,24 +112,34 @@ def _plan_retries(
         and entry.error and entry.error.kind in ("StepFailed", "Canceled")
     }  # fmt: skip
 
-    def first_mismatch(without: Mapping[str, object]) -> str | None:
-        replay, kept = create_replay(), {key: entry for key, entry in entries.items() if key not in without}
+    def replay_without(forgotten: Container[str]) -> _Result:
+        replay, kept = create_replay(), {key: entry for key, entry in entries.items() if key not in forgotten}
         for _ in replay.replay(entries[INPUT], kept, seen=sys.maxsize):
             pass
+        is_ending = replay.is_ending
         replay.unload()
-        return (
-            None if replay.fault is None else next((key for key in kept if kept[key].position == replay.position), "")
-        )
+        mismatch = next((key for key in kept if kept[key].position == replay.position), "")
+        return _Result(None if replay.fault is None else mismatch, is_ending)
 
-    # Without the failure, the code no longer reaches the steps of its clean-up. If the code has changed, the run is
-    # left to become stuck, because it cannot be told which steps those were.
+    # If the code has changed, the run is left to become stuck, because it cannot be told which steps were a clean-up.
+    if replay_without(()).mismatch is not None or replay_without(reopened).mismatch is None:
+        return reopened
+    # A later failure that does not end the run was handled, and the steps that it has led to must not be repeated.
+    later = [key for key in reopened if entries[key].position > position and _has_failed(entries[key])]
+    for key in later[:CLEAN_UP_STEPS_MAX]:
+        if not replay_without(reopened.keys() - {key}).is_ending:
+            del reopened[key]
+    # Without the failure, the code no longer reaches the steps of its clean-up.
     unreached: dict[str, JournalEntry | None] = {}
-    if first_mismatch({}) is None:
-        while (key := first_mismatch(reopened | unreached)) is not None:
-            if not key or entries[key].position < position or len(unreached) == CLEAN_UP_STEPS_MAX:
-                return reopened
-            unreached[key] = None
+    while (step := replay_without(reopened | unreached).mismatch) is not None:
+        if not step or entries[step].position < position or len(unreached) == CLEAN_UP_STEPS_MAX:
+            return reopened
+        unreached[step] = None
     return dict(reversed(unreached.items())) | reopened
+
+
+def _has_failed(entry: JournalEntry) -> bool:
+    return entry.error is not None and entry.error.kind == "StepFailed"
 
 
 def _reopen(entry: JournalEntry) -> JournalEntry | None:

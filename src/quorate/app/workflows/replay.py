@@ -187,7 +187,7 @@ class Replay:
 
     def begin(self, input: JournalEntry) -> None:
         """Run the code until it first waits. It inherits only the decimal context of the caller."""
-        self.loop.now = input.started
+        self.loop.now = input.resumed or input.started
         self._start_main(self._run(input.value))
         self._drain()
 
@@ -235,7 +235,7 @@ class Replay:
         After a bug, outcomes must still be delivered. They only close their steps.
         """
         if self.fault is None or entry.kind == "cancel":
-            self.position, self.loop.now = entry.position, max(self.loop.now, entry.ended or 0.0)
+            self.position, self.loop.now = entry.position, max(self.loop.now, entry.resumed or entry.ended or 0.0)
         if entry.kind == "cancel":
             self._cancel(entry)
         elif (step := self._match(key, entry)) is not None:

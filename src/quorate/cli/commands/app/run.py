@@ -49,6 +49,10 @@ __all__ = ["run"]
     "--store", metavar="URL",
     help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
 )  # fmt: skip
+@click.option(
+    "--stop-seconds", type=click.FloatRange(0, 86_400), default=30, show_default=True, metavar="SECONDS",
+    help="How long a stopping worker may take to hand over its keys and to finish its steps.",
+)  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False), default="info",
@@ -71,6 +75,7 @@ def run(
     zone: str | None,
     labels: tuple[str, ...],
     store: str | None,
+    stop_seconds: float,
     http: str | None,
     log_level: str,
     log_format: str,
@@ -97,7 +102,7 @@ def run(
     if advertise and split_advertised(advertise)[1] and workers > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
     settings = WorkerSettings(
-        target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format
+        target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds
     )
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

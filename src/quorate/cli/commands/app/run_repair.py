@@ -105,7 +105,7 @@ def _check_repair(report: RunReport, from_step: int) -> None:
     from quorate.app.admin.runs import RESUMABLE
 
     run = report.status
-    if run.status not in RESUMABLE:
+    if run.status not in RESUMABLE and not run.waits:  # only its worker can tell whether a waiting run would be stuck
         raise InvalidArgument(f"{run.workflow} {run.id!r} is {run.status}: only stuck and failed runs can be resumed")
     last = max((step.position for step in report.steps), default=0) + 1
     if from_step > last:

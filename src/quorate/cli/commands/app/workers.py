@@ -28,8 +28,8 @@ __all__ = ["WorkerSettings", "run_worker", "supervise", "worker_command"]
 
 POLL_SECONDS: Final = 0.2
 """Seconds between checks of workers and files."""
-STOP_SECONDS: Final = 40.0
-"""The time that a worker has to hand over its keys. The worker itself gives up after 30 seconds."""
+EXIT_SECONDS: Final = 10.0
+"""The time that a worker has to exit after its ``stop_seconds``."""
 EXIT_USAGE: Final = 2
 """The exit code of a worker that will keep failing until its code or an option changes."""
 
@@ -50,6 +50,7 @@ class WorkerSettings:
     http: str | None = None
     log_level: str = "info"
     log_format: str = "text"
+    stop_seconds: float = 30.0
 
     def numbered(self, number: int) -> WorkerSettings:
         """Return the settings of one of several workers, with a different name and port."""
@@ -89,7 +90,7 @@ async def _work(app: App, settings: WorkerSettings) -> None:
     with contextlib.suppress(asyncio.CancelledError), _cancel_on_signal(), contextlib.ExitStack() as stack:
         running = app.run(
             settings.url, name=settings.name, listen=settings.listen, advertise=settings.advertise, zone=settings.zone,
-            labels=settings.labels,
+            labels=settings.labels, stop_seconds=settings.stop_seconds,
         )  # fmt: skip
         if settings.http is not None:
             _log_address(stack.enter_context(worker_server(settings.http, running)))
@@ -141,6 +142,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--http": settings.http,
         "--log-level": settings.log_level,
         "--log-format": settings.log_format,
+        "--stop-seconds": settings.stop_seconds,
     }
     words = [f"{name}={value}" for name, value in options.items() if value is not None]
     words += [f"--label={label}" for label in settings.labels]
@@ -192,7 +194,7 @@ def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
             while not signals.wait(POLL_SECONDS):
                 if reload and (changed := next(changes)):
                     _log.info("restarting workers", extra={"fields": {"changed": changed[0]}})
-                    stop_all(workers, STOP_SECONDS)
+                    stop_all(workers, settings.stop_seconds + EXIT_SECONDS)
                     for worker in workers:
                         worker.start()
                 for worker in workers:
@@ -200,5 +202,5 @@ def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
                         return EXIT_USAGE
                     worker.restart_if_exited()
         finally:
-            stop_all(workers, STOP_SECONDS)
+            stop_all(workers, settings.stop_seconds + EXIT_SECONDS)
     return 0
