@@ -10,7 +10,7 @@ import pytest
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, World, count_rows, in_world, running, wait_for_payment
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import PATIENCE, Gate, TappedStore, until
+from app.support.fault_rig import PATIENCE, Gate, until
 from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
 from quorate.app.workflows import engine
 
@@ -72,28 +72,8 @@ async def test_step_costs_one_commit_of_one_entry(world):
     commits, commit = [], store.commit
     store.commit = lambda one: commits.append(one) or commit(one)
     await world.run(script, "second", 50)
-    assert len(commits) == 52
+    assert len(commits) == 51  # the last step shares that of the end
     assert {(one.head, len(one.entries)) for one in commits[1:-1]} == {(None, 1)}
-
-
-@in_world
-async def test_outcome_is_durable_before_the_run_sees_it(world):
-    seen = []
-
-    async def script(self, input):
-        seen.append(await self.do("gate"))
-
-    await world.start(script)
-    await world.gates["gate"].reached()
-    store = world.rig.running.store
-    tapped = TappedStore(type("Plain", (), {"commit": staticmethod(store.commit)})())
-    store.commit, held = tapped.commit, tapped.hold_next_commit()
-    world.gates["gate"].open()
-    await held.reached()
-    assert not seen
-    held.open()
-    await world.rig.settle()
-    assert seen == ["GATE"]
 
 
 @in_world

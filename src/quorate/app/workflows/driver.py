@@ -15,9 +15,11 @@
   the attempts that are under way are stored or handed over. Every earlier state may lead here.
 * stopped: it writes nothing more. Every state may lead here, as when a commit fails or the run ends.
 
-Only the driver assigns positions to outcomes, and the code sees an outcome only after its commit. The outcome of a
+Only the driver assigns positions to outcomes, and nothing follows from an outcome before its commit. The outcome of a
 single step is a write of one entry. Anything else is a transaction in the key's turn, so it never overlaps a signal or
-a cancel. A run that has work to do keeps the reminder ``RUNNING``, by which the next owner of its slot finds it.
+a cancel. The code gets the outcome of its only open step early, so that its end can share that commit.
+
+A run that has work to do keeps the reminder ``RUNNING``, by which the next owner of its slot finds it.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from typing import Any, Final, Literal, TypeAlias, final
 
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import RUNNING
-from quorate.app.workflows.attempts import Site
+from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import INPUT, JournalEntry
 from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
@@ -134,7 +136,7 @@ class Driver:
     @property
     def steps(self) -> int:
         """The number of outcomes so far."""
-        return self.replay.position if self.is_loaded else self._stored.record.steps
+        return self.replay.position - (self.replay.held is not None) if self.is_loaded else self._stored.record.steps
 
     @property
     def has_attempts(self) -> bool:
@@ -181,8 +183,9 @@ class Driver:
                 try:
                     await _ACTIONS[self.state](self)
                 except Moved:  # noqa: PERF203
-                    if self.state != "settling" or self._stored.state.refusal is not None:
-                        raise  # otherwise a transaction has lost its turn to the deactivation, and changed nothing
+                    if self._activation.ending is None or self._stored.state.refusal is not None:
+                        raise
+                    self.close()  # a transaction has lost its turn to the deactivation, and changed nothing
         except BaseException as error:
             self._failure = error
             if not isinstance(error, QuorateError):
@@ -208,13 +211,33 @@ class Driver:
         if must_commit or (has_waits and waits.has_event(clock.now())) or not steps.has_work:
             await self._commit()
         elif len(finished) == 1 and finished[0].entry.ended is not None:
-            self._deliver([await self._store_one()])
+            is_first_try = isinstance(finished[0], Attempt) and not finished[0].is_inherited
+            if is_first_try and len(replay.steps) == 1 and not (has_waits or self._engine.replays_always):
+                await self._go_ahead()
+            else:
+                self._deliver([await self._store_one()])
         elif finished:
             await self._commit()
         elif has_waits or steps.paused:
             await self._sleep(min(waits.next_time, steps.next_time) - clock.now())
         else:
             await self._sleep(math.inf)
+
+    async def _go_ahead(self) -> None:
+        """Deliver the only outcome, and then store it. If the code kills the worker, the next owner stores it first."""
+        replay, stored, attempt = self.replay, self._stored, self._steps.finished[0]
+        attempt.entry.set_position(self._position + 1)
+        held = replay.held = []
+        replay.deliver(attempt.key, attempt.entry)
+        ending = replay.ending
+        if ending and not ending.is_restart and stored.can_end_with(attempt.entry.size + ending.size):
+            await self._commit()
+        else:
+            await self._store_one()
+        if not self._steps.finished:  # otherwise the commit has lost its turn, and the run settles
+            replay.held = None
+            for release in held:
+                release()
 
     async def _rest(self) -> None:
         if self._position >= LINGER_STEPS and not self._engine.replays_always:
@@ -413,7 +436,7 @@ class Driver:
     async def _transact(self, outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]) -> None:
         """Store what the code has come to. The ``outcomes`` and ``attempts`` that this adds are in the commit."""
         replay, stored, ending = self.replay, self._stored, self.replay.ending
-        if ending and max(len(ending.value), len(ending.error.declared if ending.error else b"")) > stored.value_max:
+        if ending and ending.size > stored.value_max:
             reason = f"the result, error or new input has over {stored.value_max:,} bytes: store the data elsewhere"
             replay.refuse(reason, self._program.first_line)
         if replay.fault and not (self._is_cancel_due() and stored.is_finalized and replay.can_cancel_bug):
@@ -429,6 +452,9 @@ class Driver:
             outcomes.append((INPUT, await stored.restart(ending.value)))
             self._warn(_IGNORED_CANCEL if stored.record.has_ignored_cancel else None)
         else:
+            if self._steps.finished:
+                attempts.append(last := self._steps.finished.pop())
+                await stored.write(last.key, self._number(last.entry))
             if ending.error is None and (stored.record.cancel == "raised" or stored.record.has_ignored_cancel):
                 fields.update(reason=note.reason, line=note.line)
             await stored.end(ending.value, ending.error, steps=self._position, **fields)

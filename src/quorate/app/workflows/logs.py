@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
+import functools
 import logging
+from collections.abc import Callable
 
 from quorate.app.model.context import current
+from quorate.app.values.fidelity import SCALARS
 from quorate.app.workflows.program import StepContext
 from quorate.app.workflows.replay import Replay, RunContext
 
@@ -34,10 +39,21 @@ def logger(name: str | None = None) -> logging.Logger:
     return log
 
 
+def _postpone(record: logging.LogRecord) -> Callable[[], object]:
+    """Return the function that logs a record later, as it is now."""
+    if not (isinstance(record.args, tuple) and SCALARS.issuperset(map(type, record.args))):
+        with contextlib.suppress(Exception):  # the handler reports a message that cannot be formatted
+            record.msg, record.args = record.getMessage(), ()
+    return functools.partial(contextvars.copy_context().run, logging.getLogger(record.name).handle, record)
+
+
 def _add_run(record: logging.LogRecord) -> bool:
     if is_replaying():
         return False
     context, workflow, id = current.get(), "", ""
+    if isinstance(context, RunContext) and context.replay.held is not None:
+        context.replay.held.append(_postpone(record))
+        return False
     if isinstance(context, RunContext):
         workflow, id = context.replay.program.name, context.replay.id
     elif isinstance(context, StepContext):

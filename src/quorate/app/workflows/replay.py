@@ -135,6 +135,8 @@ class Replay:
         self.ending: Ending | None = None
         self.warning: Fault | None = None
         """A mistake that does no harm to the run."""
+        self.held: list[Callable[[], object]] | None = None
+        """While the last outcome is not durable yet: the functions that log what the code has logged since."""
         self.instance: Any = object.__new__(program.cls)
         vars(self.instance).update(resources, id=id)
         self._record = record
@@ -230,7 +232,7 @@ class Replay:
             self.refuse(reason, self._waiting_line())
 
     def deliver(self, key: str, entry: JournalEntry) -> None:
-        """Deliver a durable outcome, and run the code until it waits again.
+        """Deliver an outcome, and run the code until it waits again.
 
         After a bug, outcomes must still be delivered. They only close their steps.
         """

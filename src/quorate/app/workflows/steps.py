@@ -39,6 +39,11 @@ class Ending(NamedTuple):
     error: Error | None = None
     is_restart: bool = False
 
+    @property
+    def size(self) -> int:
+        """The bytes of its value or of its declared error."""
+        return len(self.value) + len(self.error.declared if self.error else b"")
+
 
 @final
 class Step:

@@ -140,6 +140,10 @@ class StoredRun:
         await self.journal.put(INPUT, entry)
         return entry
 
+    def can_end_with(self, size: int) -> bool:
+        """Return whether the commit of the end has room for one more entry. ``size`` is that of both."""
+        return self.entries_max > 3 and size < self.value_max // 4
+
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
         """Store the outcome, and send it to a parent. If more parents wait, the timer is due at once."""
         now = self._clock.now()

@@ -50,7 +50,7 @@ __all__ = ["run"]
     help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
 )  # fmt: skip
 @click.option(
-    "--stop-seconds", type=click.FloatRange(0, 86_400), default=30, show_default=True, metavar="SECONDS",
+    "--stop-seconds", type=float, default=30, show_default=True, metavar="SECONDS",
     help="How long a stopping worker may take to hand over its keys and to finish its steps.",
 )  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
@@ -90,6 +90,7 @@ def run(
 
     Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option is invalid.
     """
+    from quorate.app.core.durations import to_seconds
     from quorate.app.transport.addresses import split_advertised
     from quorate.cli.commands.app.loading import load
     from quorate.cli.commands.app.workers import WorkerSettings, run_worker, supervise, worker_command
@@ -101,6 +102,7 @@ def run(
     configure_logging(sys.stderr, level=log_level, log_format=log_format)
     if advertise and split_advertised(advertise)[1] and workers > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
+    stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
         target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds
     )
