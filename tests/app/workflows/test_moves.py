@@ -5,9 +5,11 @@ import threading
 
 import pytest
 
+import quorate.aio
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
-from app.support.fault_rig import PATIENCE, until
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, Gate, until
 from quorate.app.placement import plan
 
 pytestmark = pytest.mark.portable
@@ -205,3 +207,43 @@ async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world
     await until(lambda: (world.gates["gate"].arrivals, world.gates["gate"].cancellations), (2, 1))
     world.gates["gate"].open()
     assert await run.result(timeout=PATIENCE) == "GATE"
+
+
+@in_event_loop
+async def test_patched_code_follows_the_old_branch_that_a_rollback_has_taken():
+    old_app, new_app, gate, log = q.App("shop"), q.App("shop"), Gate(), []
+
+    class Base(q.Workflow[None, str]):
+        go = q.Signal()
+
+        @q.step
+        async def pay(self, way: str) -> str:
+            log.append(way)
+            await gate.wait()
+            return way
+
+    @old_app.workflow(name="Flow", slots=1)
+    class Old(Base):
+        async def run(self) -> str:
+            await self.go.wait()
+            return await self.pay("old")
+
+    @new_app.workflow(name="Flow", slots=1)
+    class New(Base):
+        async def run(self) -> str:
+            await self.go.wait()
+            return await self.pay("new" if self.patched("provider") else "old")
+
+    async with quorate.aio.local() as client:
+        async with new_app.run(client):
+            await New.at("a", timeout=PATIENCE).start(None)
+        old = await old_app.run(client, name="old").__aenter__()
+        await Old.at("a", timeout=PATIENCE).signal(Old.go, None)
+        await gate.reached()
+        async with new_app.run(client, name="new") as new:
+            stopping = asyncio.ensure_future(old.__aexit__(None, None, None))
+            await until(lambda: bool(old.engine.detached.attempts and new.engine.busy))
+            gate.open()
+            await stopping
+            assert (await New.at("a").status()).status != "stuck"
+            assert (await New.at("a").result(timeout=PATIENCE), log) == ("old", ["old"])

@@ -483,6 +483,9 @@ class Driver:
                 has_paused_call=any(entry.kind == "call" for entry in steps.paused.values()),
                 app_version=self._engine.app_version,
             )  # fmt: skip
+        if self.state == "resuming":  # this code may start the old step of a patch that it lacks, and store nothing
+            known = self._program.patches
+            fields["known_patches"] = tuple(name for name in stored.record.known_patches if name in known)
         if self.state == "resuming" or any(getattr(stored.record, name) != value for name, value in fields.items()):
             await stored.save(steps=self._position, epoch=self._activation.owned.epoch, **fields)
         self._enter("resting" if is_waiting else "running")

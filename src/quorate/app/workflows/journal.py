@@ -220,7 +220,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The number of outcomes that the run had certainly acted on when it last waited."""
     patches: tuple[str, ...] = ()
     known_patches: tuple[str, ...] = ()
-    """The names for which ``patched()`` was true, and those in the code that began this incarnation."""
+    """The names for which ``patched()`` was true, and those in all code that has run this incarnation."""
     cancel: Literal["", "requested", "raised"] = ""
     signals: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
     """For each name with unread signals, the number of the first and of the one after the last."""
