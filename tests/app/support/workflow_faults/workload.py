@@ -5,12 +5,16 @@ import random
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
+import msgspec
+
 import quorate.app as q
 
 HOUR = 3600.0
 RETENTION = 24 * HOUR
-MAIN = "main"
+MAIN = "lead"
+"""The id of the main run. Its slot is the one that a joining worker takes."""
 LEAVES = ("step", "step", "flaky", "call", "call", "nested", "flaky nested", "refused", "sleep")
+OPTIONAL_FIELDS = ("color", "coupon", "weight")
 
 
 class Node(NamedTuple):
@@ -67,6 +71,8 @@ class WorkflowChecker:
         self.registered, self.undone = [], []
         """The compensations of the last pass of the main run, and those that have begun."""
         self.ending = None
+        self.starts, self.interrupted, self.given_up = Counter(), set(), set()
+        """The starts of each step's code that were not meant to fail, and the steps that got and deserved a cancel."""
 
     def expect(self, condition, violation):
         if not condition and violation not in self.violations:
@@ -86,6 +92,13 @@ class WorkflowChecker:
         earlier += [(token, outcome)] * (number == len(earlier))
         self.expect(earlier[number] == (token, outcome), f"a replay saw {token} {outcome} for {earlier[number]}")
         self.seen[token] = outcome
+
+    def judge_steps(self):
+        """Check what holds only if all faults were planned."""
+        for token, count in self.starts.items():
+            self.expect(count == 1, f"{token} started {count} times, although every move was planned")
+        for token in self.interrupted - self.given_up:
+            self.expect(False, f"{token} was interrupted, although every move was planned")
 
     def judge(self, ledgers):
         plot, tokens = self.plot, Counter(token for ledger in ledgers for token in ledger)
@@ -109,22 +122,35 @@ class Refusal(Exception):
     pass
 
 
-def declare(story):
-    """Return the app of a story with its workflow and its component. A token with a slash is one of a child."""
-    app, referee, plot, children = q.App("stories"), story.referee, story.plot, {}
+def generate_type(name, rng, *fields):
+    """Return a struct with some of the optional fields, in any order."""
+    optional = rng.sample(OPTIONAL_FIELDS, rng.randint(0, len(OPTIONAL_FIELDS)))
+    return msgspec.defstruct(name, [*fields, *((field, str, "") for field in optional)])
+
+
+def declare(story, version=0, *, has_note=True):
+    """Return a version of the app of a story, its workflow and its component. A token with a slash is a child's.
+
+    Each version has other fields in the argument and the result of a step. Runs move between versions in both
+    directions, so ``run`` gives a value only to the field ``note``, which an upgrade removes from all workers.
+    """
+    app, referee, plot, children = q.App("stories"), story.referee, story.plot, story.children
     app.error(Refusal)
+    rng, note = random.Random(f"{plot.seed} {version}"), {"note": "fragile"} if has_note else {}
+    Parcel = generate_type("Parcel", rng, ("size", int), *((name, str, "") for name in note))
+    Receipt = generate_type("Receipt", rng, ("text", str))
 
     @app.sharded(slots=2)
     class Ledger(q.Component[str]):
         @q.call(idempotent=True)
         async def write(self, token: str, kind: str = "call") -> str:
             referee.acts(token)
-            await story.act(f"call {token}", self)
+            await story.act(f"call {token}", Ledger.at(self.key))
             if kind == "refused":
                 raise Refusal
             if kind.endswith("nested"):
                 await Ledger.at("inner").append(f"inner {token}")
-                await story.pass_point(f"after inner {token}", story.worker_of(self))
+                await story.pass_point(f"after inner {token}", story.worker_of(Ledger.at(self.key)))
             referee.acts(token)
             referee.executions[token] += 1
             if kind == "flaky nested" and referee.executions[token] == 1:
@@ -181,12 +207,14 @@ def declare(story):
 
         async def act(self, node, token):
             ledger = Ledger.at("ab"[len(token) // 2 % 2])
+            parcel = Parcel(len(token), **note)
             if node.is_undone:
-                self.on_failure(self.step if node.kind == "step" else ledger.write, f"undo {token}")
+                method, *arguments = (self.step, parcel) if node.kind == "step" else (ledger.write,)
+                self.on_failure(method, f"undo {token}", *arguments)
                 self.registered.append(f"undo {token}")
             try:
                 if node.kind in ("step", "flaky"):
-                    return await self.step(token, node.kind == "flaky")
+                    return (await (self.step if node.kind == "step" else self.flaky_step)(token, parcel)).text
                 if node.kind == "sleep":
                     await self.sleep(HOUR / 2)
                     return q.now().isoformat()
@@ -199,15 +227,34 @@ def declare(story):
                 return await ledger.write(token, node.kind)
             except (Refusal, q.WaitTimeout) as error:
                 return "refused" if isinstance(error, Refusal) else "timeout"
+            except (asyncio.CancelledError, q.Canceled):
+                if not q.is_replaying():  # an unload cancels the tasks too
+                    referee.given_up.add(token)
+                raise
 
-        @q.step
-        async def step(self, token: str, is_flaky: bool = False) -> str:
+        # Only a death may cost an attempt, so without one a step needs no spare attempts.
+        @q.step(retry=q.Retry() if story.has_deaths else q.Retry(attempts=1))
+        async def step(self, token: str, parcel: Parcel) -> Receipt:
+            return await self.work(token, is_flaky=False)
+
+        @q.step(retry=q.Retry() if story.has_deaths else q.Retry(attempts=2))
+        async def flaky_step(self, token: str, parcel: Parcel) -> Receipt:
+            return await self.work(token, is_flaky=True)
+
+        async def work(self, token, is_flaky):
             referee.acts(token)
             referee.expect(referee.ids.setdefault(token, q.step_id()) == q.step_id(), f"{token} got another id")
             execution = referee.executions[token] = referee.executions[token] + 1
-            await story.act(f"step {token}", Flow.at(self.id))
-            if is_flaky and execution == 1:
+            must_fail = is_flaky and execution == 1
+            if not must_fail:
+                referee.starts[token] += 1
+            try:
+                await story.act(f"step {token}", Flow.at(self.id))
+            except asyncio.CancelledError:
+                referee.interrupted.add(token)
+                raise
+            if must_fail:
                 raise ConnectionError(token)
-            return f"execution {execution}"
+            return Receipt(*[f"execution {execution}"] * len(Receipt.__struct_fields__))
 
     return app, Flow, Ledger
