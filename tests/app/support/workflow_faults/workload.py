@@ -1,6 +1,8 @@
 """Generates workflows from a seed, declares the app that runs them, and checks their promises under any fault."""
 
 import asyncio
+import functools
+import logging
 import random
 from collections import Counter, defaultdict
 from typing import NamedTuple
@@ -118,6 +120,25 @@ class WorkflowChecker:
         self.expect(signals == list(range(len(signals))), f"the run has read the signals {signals}")
 
 
+class Caller(logging.Handler):
+    def emit(self, record):
+        record.function()
+
+
+_log = q.logger("tests.durable")
+_log.addHandler(Caller())
+_log.setLevel(logging.INFO)
+_log.propagate = False
+
+
+def once_durable(function):
+    """Call a function when all outcomes that the running code has seen are durable, which q.logger waits for."""
+    if q.is_replaying():
+        function()
+    else:
+        _log.info("", extra={"function": function})
+
+
 class Refusal(Exception):
     pass
 
@@ -203,7 +224,7 @@ def declare(story, version=0, *, has_note=True):
             else:
                 outcome = await self.act(node, token)
                 self.outcomes += 1
-                referee.sees(self.history, self.outcomes - 1, token, outcome)
+                once_durable(functools.partial(referee.sees, self.history, self.outcomes - 1, token, outcome))
 
         async def act(self, node, token):
             ledger = Ledger.at("ab"[len(token) // 2 % 2])
