@@ -150,6 +150,9 @@ class InvalidArgument(QuorateError, ValueError):
 class LimitExceeded(QuorateError):
     """The request is above a limit of the cluster, or above a fixed one in :mod:`quorate.limits`."""
 
+    _is_about_size = True
+    """False if a cluster has named a limit that a full store does not explain."""
+
 
 class ConfigError(QuorateError):
     """The settings cannot work. The message says what to change."""

@@ -119,6 +119,12 @@ def error_of(result: Result) -> QuorateError | None:
 
 
 def _limit(result: Result) -> LimitExceeded:
+    error = _describe_limit(result)
+    error._is_about_size = result.number in (Limit.KEYS, Limit.STORE_BYTES, Limit.CLIENT_BYTES)
+    return error
+
+
+def _describe_limit(result: Result) -> LimitExceeded:
     try:
         limit = Limit(result.number)
     except ValueError:  # of a newer cluster

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import time
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -58,10 +60,13 @@ def test_worker_leaves_at_once_although_no_worker_takes_its_daemon() -> None:
     asyncio.run(main())
 
 
-def test_worker_owns_more_slots_than_a_session_had_keys() -> None:
+def test_worker_owns_more_slots_than_a_session_had_keys(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("quorate.app.stores.reserve._warned_at", float("-inf"))
     app = q.App("many")
 
-    @app.sharded(slots=200, state="memory")
+    @app.sharded(slots=2000, state="memory")
     class Cell(q.Component[int]):
         @q.read
         async def ping(self) -> None: ...
@@ -70,12 +75,46 @@ def test_worker_owns_more_slots_than_a_session_had_keys() -> None:
         async with quorate.aio.local() as client:
             await client.set_limits(session_keys=100)
             async with app.run(client) as running:
-                await asyncio.gather(*(Cell.at(number, timeout=30).ping() for number in range(1000)))
                 assert running.host is not None
-                assert len(running.host.owned) == 200
-                assert (await client.limits())["session_keys"] == 201
+                while len(running.host.owned) < 2000:
+                    await asyncio.sleep(0.01)
+                await Cell.at(0, timeout=30).ping()
+                assert (await client.limits())["session_keys"] == 2001
 
     asyncio.run(asyncio.wait_for(main(), 60))
+    assert not [message for message in caplog.messages if "is full" in message or "cannot take more" in message]
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_many_active_keys_are_deactivated_in_small_batches(has_successor: bool) -> None:
+    app, passes, ended_in = q.App("crowd"), [0], Counter[int]()
+
+    @app.sharded(slots=2, state="memory")
+    class Cell(q.Component[int]):
+        async def on_deactivate(self, reason: str, deadline: float) -> None:
+            ended_in[passes[0]] += 1
+
+        @q.read
+        async def ping(self) -> None: ...
+
+    async def count_passes() -> None:
+        while True:
+            passes[0] += 1
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        async with quorate.aio.local() as client, contextlib.AsyncExitStack() as first:
+            await first.enter_async_context(app.run(client, name="w1", ttl=60))
+            for number in range(4000):
+                await Cell.at(number, timeout=30).ping()
+            counter = asyncio.create_task(count_passes())
+            async with app.run(client, name="w2", ttl=60) if has_successor else contextlib.nullcontext():
+                await first.aclose()
+            counter.cancel()
+
+    asyncio.run(asyncio.wait_for(main(), 100))
+    assert sum(ended_in.values()) == 4000
+    assert max(ended_in.values()) <= 1000
 
 
 def test_full_worker_logs_it_and_does_not_delay_leaving_workers(

@@ -86,6 +86,7 @@ class SlotHost(Protocol):
     def use_session(self, session: ClientSession | None) -> None: ...
     def own(self, slot_id: SlotId, epoch: int) -> None: ...
     def runs_jobs(self, slot_id: SlotId) -> bool: ...
+    async def deactivate_idle(self, slots: Sequence[Any], reason: str, seconds: float) -> None: ...
     def close(self, owned: Any, reason: str, seconds: float) -> asyncio.Future[None]: ...
     def disown(self, owned: Any, successor: Claim | None = None) -> None: ...
     def drop_all(self) -> None: ...
@@ -128,6 +129,7 @@ class Membership:
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
+        self._limit_raises = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
     # Joining
@@ -322,7 +324,7 @@ class Membership:
         owned_by_others: list[SlotId] = []
         while slot_ids:
             keys = [claim_key(*slot_id) for slot_id in slot_ids]
-            revision = self._watcher.table.revision
+            revision, raises = self._watcher.table.revision, self._limit_raises
             try:
                 committed = await commit_with_reserve(
                     self._client.transaction()
@@ -334,7 +336,7 @@ class Membership:
             except SessionLost:
                 break
             except LimitExceeded as error:
-                if await self._raise_limit(error):
+                if await self._raise_limit(error, raises):
                     continue
                 if any(worker.leaving for worker in self._watcher.table.workers.values()):
                     with contextlib.suppress(QuorateError):  # the leaving worker then waits for the next attempt
@@ -365,13 +367,18 @@ class Membership:
         placer.claiming.difference_update(slot_ids, owned_by_others)
         self._changed.set()
 
-    async def _raise_limit(self, exceeded: LimitExceeded) -> bool:
-        """Raise the limit of keys per session to what this worker needs if it is the only one left."""
+    async def _raise_limit(self, exceeded: LimitExceeded, raises: int) -> bool:
+        """Raise the limit of keys per session to what this worker needs if it is the only one left.
+
+        Returns whether a claim should be repeated that was sent when this worker had made ``raises`` such changes.
+        """
         wanted = 1 + sum(declaration.slots for declaration in self._declarations.values())
         try:
             limit = (await self._client.limits())["session_keys"]
             if limit < min(wanted, SESSION_KEYS_MAX):
+                self._limit_raises += 1
                 await self._client.set_limits(session_keys=min(wanted, SESSION_KEYS_MAX))
+            if raises != self._limit_raises:
                 return True
             reason = str(exceeded)
         except QuorateError as error:
@@ -387,6 +394,9 @@ class Membership:
 
         No slot waits for a slow one, but slots that are ready at nearly the same time share a transaction.
         """
+        await self._host.deactivate_idle(slots, "moved", HANDOVER_SECONDS)
+        if self._session is not session:
+            return  # it was lost meanwhile, and the slots with it
         closing = {self._host.close(owned, "moved", HANDOVER_SECONDS): owned for owned in slots}
         closed = [closing.pop(task) for task in list(closing) if task.done()]
         while closed or closing:
@@ -506,6 +516,7 @@ class Membership:
             await asyncio.wait([self._task])
         for task in self._tasks:
             task.cancel()
+        await self._host.deactivate_idle([*self._host.owned.values()], "stopped", max(deadline - time.monotonic(), 1.0))
         left = max(deadline - time.monotonic(), 1.0)
         await asyncio.gather(*(self._host.close(owned, "stopped", left) for owned in self._host.owned.values()))
         if session is not None:

@@ -14,7 +14,7 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
@@ -49,6 +49,7 @@ ACTIVATING_MAX: Final = 64
 """How many keys of one component are activated at a time. The others wait, for example after the loss of a worker."""
 IDLE_SLACK_SECONDS: Final = 1.0
 """How much later than declared an idle key may be deactivated."""
+DEACTIVATE_BATCH: Final = 500
 EVICT_TRIES: Final = 64
 """How many active keys are checked to find an idle one when ``max_active`` is reached."""
 RESTART_SECONDS: Final = 1.0
@@ -421,6 +422,19 @@ class Host(BaseHost):
     def runs_jobs(self, slot_id: SlotId) -> bool:
         """Return whether a job runs in a slot of this worker."""
         return self.owned[slot_id].running_jobs > 0
+
+    async def deactivate_idle(self, slots: Sequence[OwnedSlot], reason: str, seconds: float) -> None:
+        """Deactivate idle keys in small batches, if there are so many that closing the slots would block the loop."""
+        if sum(len(owned.activations) for owned in slots) <= DEACTIVATE_BATCH:
+            return
+        deadline = time.monotonic() + seconds
+        sharded = (owned for owned in slots if not owned.definition.is_always_active)
+        for number, activation in enumerate((one for owned in sharded for one in [*owned.activations.values()]), 1):
+            if not activation.is_busy:
+                self._deactivate(activation, reason, deadline)
+            if number % DEACTIVATE_BATCH == 0:
+                await asyncio.sleep(0)
+        await asyncio.sleep(0)  # the last ones leave their slots
 
     def close(self, owned: OwnedSlot, reason: str, seconds: float) -> asyncio.Future[None]:
         """Start nothing more in a slot, give running calls some seconds, and deactivate its keys.

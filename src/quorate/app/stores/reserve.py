@@ -24,6 +24,8 @@ async def commit_with_reserve(transaction: Transaction, **options: Any) -> Commi
     try:
         return await transaction.commit(**options)
     except LimitExceeded as full:
+        if not full._is_about_size:
+            raise
         committed = await transaction.commit(reserve=True, **options)
         warn_full(full)
         return committed
