@@ -291,3 +291,20 @@ async def test_restart_keeps_a_cancel_that_arrives_while_it_settles(world):
     world.gates["gate"].open()
     with pytest.raises(q.Canceled):
         await run.result(timeout=PATIENCE)
+
+
+@in_world
+async def test_status_advises_a_restart_while_there_is_time(world, monkeypatch, caplog):
+    async def script(self, input):
+        for _ in range(6):
+            await self.sleep(60)
+
+    monkeypatch.setattr("quorate.app.workflows.driver.STEPS_MAX", 8)
+    run = await world.run(script)
+    await world.rig.clock.advance(3 * 60)
+    assert not (await run.status()).reason
+    await world.rig.clock.advance(60)
+    assert "call self.restart()" in (await run.status()).reason
+    await world.rig.clock.advance(2 * 60)
+    assert ((await run.status()).status, (await run.status()).reason) == ("completed", "")
+    assert caplog.text.count("call self.restart()") == 1

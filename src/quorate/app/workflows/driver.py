@@ -36,7 +36,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import RUNNING
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import INPUT, JournalEntry
+from quorate.app.workflows.journal import INPUT, STEPS_MAX, JournalEntry
 from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.repair import apply_repair
@@ -60,6 +60,9 @@ FINISH_SECONDS: Final = 2.0
 """How long a deactivation waits for the attempts that it cannot hand over. The next owner repeats the others."""
 WAITS_SHOWN: Final = 5
 _IGNORED_CANCEL: Final = Fault("the run was canceled, but has caught q.Canceled and restarted", "")
+_LONG_JOURNAL: Final = (
+    f"the run has used half of its {STEPS_MAX:,} steps, and replays them whenever it wakes: call self.restart()"
+)
 
 _log = logging.getLogger("quorate.app")
 
@@ -444,6 +447,8 @@ class Driver:
             return
         fields = replay.take_patches() if replay.has_new_patches else {}
         note = replay.warning or (_IGNORED_CANCEL if stored.record.has_ignored_cancel else Fault("", ""))
+        if not note.reason and ending is None and self._position >= STEPS_MAX // 2:
+            note = Fault(_LONG_JOURNAL, self._program.first_line)
         if ending is None:
             self._warn(note if note.reason else None)
             await self._store_outcomes(fields, outcomes, attempts)
