@@ -144,6 +144,13 @@ groups:
         annotations:
           summary: "Runs of {{ $labels.component }} will be stuck at {{ $labels.line }}. Roll back, or deploy a fix."
 
+      - alert: QuorateStoreFilling
+        expr: max by (app) (quorate_app_health_reason{reason="store_filling"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster's store will be full within a day. See `quorate app status {{ $labels.app }}`."
+
       - alert: QuorateWorkerUnhealthy
         expr: |
           quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy"}

@@ -242,6 +242,15 @@ async def test_deployment_that_would_leave_a_run_stuck_raises_an_alert(patient):
 
 @needs_promtool
 @in_event_loop
+async def test_growing_store_raises_an_alert(patient, monkeypatch):
+    monkeypatch.setattr("quorate.app.health.growth.SAMPLE_SECONDS", 0.01)
+    async with situation(patient, "QuorateStoreFilling") as (_, after):
+        monkeypatch.setattr("quorate.app.health.growth.seconds_left", lambda samples, limit: 3600.0)
+        after += await scrape_with(patient, "health_reason", reason="store_filling")
+
+
+@needs_promtool
+@in_event_loop
 async def test_key_that_reports_trouble_raises_an_alert(patient, monkeypatch):
     monkeypatch.setattr("quorate.app.health.checks.PAUSE_SECONDS", 0.05)
     async with situation(patient, "QuorateWorkerUnhealthy") as (_, after):

@@ -32,7 +32,7 @@ from quorate.app.delivery.orphans import OrphanFinder
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.reminders import Reminders
-from quorate.app.health import checks
+from quorate.app.health import checks, growth
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.client import IndexClient
@@ -314,6 +314,9 @@ class Running:
             tasks.repeat(metrics_file.write),
         ):
             stack.callback(task.cancel)
+        if not is_external:
+            monitor.growth = growth.StoreGrowth(self.client)
+            stack.callback(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS).cancel)
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)

@@ -656,6 +656,8 @@ cdef cppclass LoopStats:
     uint64_t pauses
     uint64_t processes
     uint64_t sessions
+    uint64_t store_keys
+    uint64_t store_bytes
     uint8_t store_version
     uint64_t[23] limits           # of the store, by number
     uint64_t log_entries          # in memory

@@ -500,7 +500,7 @@ cdef class NodeRun:
                 for follower in range(stats.followers_count)
             },
             "sessions": stats.sessions,
-            "store": {"version": stats.store_version},
+            "store": {"version": stats.store_version, "keys": stats.store_keys, "bytes": stats.store_bytes},
             "limits": {str(i): stats.limits[i] for i in range(1, LIMITS_END)},
             "renewals": {"renewed": stats.renewed, "rounds": stats.renewal_rounds, "expired": stats.expired,
                          "process_exits": stats.process_exits, "processes": stats.processes, "pauses": stats.pauses},

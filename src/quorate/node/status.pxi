@@ -184,6 +184,8 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
         status.counters[i] = loop.peers.counters[i]
     publish_expiry(loop, status)
     status.sessions = store.sessions.size()
+    status.store_keys = forest_count(store.trees, KEYS)
+    status.store_bytes = forest_bytes(store.trees)
     status.store_version = store.cluster_version
     memcpy(status.limits, store.limits, sizeof(store.limits))
     status.log_entries = loop.core.log.last_index - loop.core.log.snapshot_index

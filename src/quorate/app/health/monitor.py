@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
+from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import Backlog, Forecast, Health, Report, RunningCall, WorkCount, judge, unowned_slots
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
@@ -96,6 +97,8 @@ class HealthMonitor:
         self.host: Final = host
         self.forecasts: Callable[[], dict[str, Forecast]] = dict
         """Returns the runs that this worker's code would leave stuck. A worker that checks its runs replaces it."""
+        self.growth: StoreGrowth | None = None
+        """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
         self._table = watcher.table
@@ -164,6 +167,7 @@ class HealthMonitor:
             backlog=self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None,
             backlog_error=self._backlog_error,
             forecasts=self.forecasts(),
+            filling=None if self.growth is None else self.growth.filling,
         )
 
     def _longest_running(self) -> tuple[RunningCall, ...]:

@@ -16,8 +16,8 @@ from quorate.app.placement.table import Table
 from quorate.app.stats.traffic import RecentCalls
 
 __all__ = [
-    "STATUSES", "Backlog", "Forecast", "Health", "Reason", "Report", "RunningCall", "StuckGroup", "WorkCount", "judge",
-    "unowned_slots",
+    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "Reason", "Report", "RunningCall", "StuckGroup",
+    "WorkCount", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -32,7 +32,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
-    **dict.fromkeys(("runs_stuck", "runs_would_be_stuck"), "needs attention"),
+    **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -88,6 +88,15 @@ class Forecast(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why the worker does not check them."""
 
 
+class Filling(msgspec.Struct, frozen=True):
+    """In how many seconds the cluster's store will reach a limit at its present growth."""
+
+    seconds: float
+    limit: str
+    used: int
+    most: int
+
+
 class Report(msgspec.Struct, omit_defaults=True):
     """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
@@ -107,6 +116,7 @@ class Report(msgspec.Struct, omit_defaults=True):
     events: tuple[Event, ...] = ()
     forecasts: dict[str, Forecast] = {}
     """By workflow, for the slots of this worker."""
+    filling: Filling | None = None
 
 
 class Reason(NamedTuple):
@@ -170,6 +180,15 @@ def _judge_store(reports: Mapping[str, Report]) -> Iterator[Reason]:
         yield Reason("store_down", "", f"{error} (seen by {names})")
     if waiting := [name for name, report in reports.items() if report.is_store_up is None]:
         yield Reason("unknown", "", f"the store has not answered the probe of {_list(waiting)} yet")
+    if fillings := [report.filling for report in reports.values() if report.filling is not None]:
+        first = min(fillings, key=lambda one: one.seconds)
+        left = f"{first.seconds // 60:.0f} min" if first.seconds < 7200 else f"{first.seconds // 3600:.0f} h"
+        yield Reason(
+            "store_filling", "",
+            f"at its present growth the cluster's store will be full in {left}, with {first.used:,} of its "
+            f"{first.most:,} {first.limit.removeprefix('store_')} in use: shorten retention= or expire=, move the app "
+            f"to PostgreSQL, or run `quorate limits {first.limit}=NUMBER`",
+        )  # fmt: skip
 
 
 def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:

@@ -1,0 +1,64 @@
+"""Watches how fast the cluster's store grows, for an app that keeps its state there."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, final
+
+from quorate.api.aio_client import Client
+from quorate.app.health.status import Filling
+from quorate.errors import QuorateError
+from quorate.store.views import Limit
+
+__all__ = ["SAMPLE_SECONDS", "StoreGrowth", "seconds_left"]
+
+SAMPLE_SECONDS: Final = 60.0
+SAMPLES_MIN: Final = 5
+SAMPLES_MAX: Final = 15
+WARN_SECONDS: Final = 86_400.0
+_LIMITS: Final = {"keys": Limit.KEYS, "bytes": Limit.STORE_BYTES}
+
+
+def seconds_left(samples: Sequence[tuple[float, int]], limit: int) -> float | None:
+    """Return when a size reaches its limit, given times and sizes, or None unless both halves of them show growth.
+
+    >>> seconds_left([(0, 100), (60, 160), (120, 280)], 1000)
+    720.0
+    >>> seconds_left([(0, 100), (60, 900), (120, 900)], 1000) is None  # an import has ended
+    True
+    """
+    first, middle, last = samples[0], samples[len(samples) // 2], samples[-1]
+    rate = min((end[1] - start[1]) / (end[0] - start[0]) for start, end in ((first, middle), (middle, last)))
+    return max(limit - last[1], 0) / rate if rate > 0 else None
+
+
+@final
+class StoreGrowth:
+    """The recent sizes of the store. Other services than Quorate's own cluster do not report them."""
+
+    def __init__(self, client: Client) -> None:
+        self.filling: Filling | None = None
+        """The limit that will be reached first, if that takes less than a day."""
+        self._client = client
+        self._samples = {field: deque[tuple[float, int]](maxlen=SAMPLES_MAX) for field in _LIMITS}
+
+    async def sample(self) -> float:
+        """Ask the cluster for its size. Returns when to repeat that."""
+        try:
+            status = await self._client.status()
+        except QuorateError:  # health reports the outage
+            return SAMPLE_SECONDS
+        found = []
+        for field, limit in _LIMITS.items():
+            used, most = status.get("store", {}).get(field), status.get("limits", {}).get(str(limit.value))
+            if used is None or not most:
+                continue
+            samples = self._samples[field]
+            samples.append((time.monotonic(), used))
+            seconds = seconds_left(samples, most) if len(samples) >= SAMPLES_MIN else None
+            if seconds is not None and seconds < WARN_SECONDS:
+                found.append(Filling(seconds, limit.name.lower(), used, most))
+        self.filling = min(found, key=lambda one: one.seconds, default=None)
+        return SAMPLE_SECONDS
