@@ -19,6 +19,7 @@ from quorate import (
     CallFailed,
     Moved,
 )
+from quorate.api.aio_client import Transaction
 from quorate.app.calling import reference
 from quorate.app.core.records.wire import Call, Message
 from quorate.app.placement import membership
@@ -60,8 +61,9 @@ def test_worker_leaves_at_once_although_no_worker_takes_its_daemon() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("is_raised_by_another_worker", [False, True])
 def test_worker_owns_more_slots_than_a_session_had_keys(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    is_raised_by_another_worker: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("quorate.app.stores.reserve._warned_at", float("-inf"))
     app = q.App("many")
@@ -72,6 +74,15 @@ def test_worker_owns_more_slots_than_a_session_had_keys(
         async def ping(self) -> None: ...
 
     async def main() -> None:
+        async def commit_and_raise_limit(transaction, commit=Transaction.commit, **options):
+            try:
+                return await commit(transaction, **options)
+            except quorate.LimitExceeded:
+                await client.set_limits(session_keys=2001)
+                raise
+
+        if is_raised_by_another_worker:
+            monkeypatch.setattr(Transaction, "commit", commit_and_raise_limit)
         async with quorate.aio.local() as client:
             await client.set_limits(session_keys=100)
             async with app.run(client) as running:

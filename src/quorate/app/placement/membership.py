@@ -129,7 +129,8 @@ class Membership:
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
-        self._limit_raises = 0
+        self._session_keys = 0
+        """The limit of keys per session, as this worker last knew it."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     # Joining
@@ -324,7 +325,7 @@ class Membership:
         owned_by_others: list[SlotId] = []
         while slot_ids:
             keys = [claim_key(*slot_id) for slot_id in slot_ids]
-            revision, raises = self._watcher.table.revision, self._limit_raises
+            revision, known_limit = self._watcher.table.revision, self._session_keys
             try:
                 committed = await commit_with_reserve(
                     self._client.transaction()
@@ -336,7 +337,7 @@ class Membership:
             except SessionLost:
                 break
             except LimitExceeded as error:
-                if await self._raise_limit(error, raises):
+                if await self._raise_limit(error, known_limit):
                     continue
                 if any(worker.leaving for worker in self._watcher.table.workers.values()):
                     with contextlib.suppress(QuorateError):  # the leaving worker then waits for the next attempt
@@ -367,18 +368,18 @@ class Membership:
         placer.claiming.difference_update(slot_ids, owned_by_others)
         self._changed.set()
 
-    async def _raise_limit(self, exceeded: LimitExceeded, raises: int) -> bool:
+    async def _raise_limit(self, exceeded: LimitExceeded, known_limit: int) -> bool:
         """Raise the limit of keys per session to what this worker needs if it is the only one left.
 
-        Returns whether a claim should be repeated that was sent when this worker had made ``raises`` such changes.
+        Returns whether it is above the ``known_limit`` of a refused claim. Another claim or worker may have raised it.
         """
         wanted = 1 + sum(declaration.slots for declaration in self._declarations.values())
         try:
-            limit = (await self._client.limits())["session_keys"]
+            self._session_keys = limit = (await self._client.limits())["session_keys"]
             if limit < min(wanted, SESSION_KEYS_MAX):
-                self._limit_raises += 1
                 await self._client.set_limits(session_keys=min(wanted, SESSION_KEYS_MAX))
-            if raises != self._limit_raises:
+                return True
+            if limit > known_limit:
                 return True
             reason = str(exceeded)
         except QuorateError as error:
