@@ -47,14 +47,14 @@ def test_plots_have_every_kind_of_await():
 
 
 @pytest.mark.parametrize("seed", [4, 5, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
-@in_event_loop
-async def test_promises_hold_with_each_kind_of_fault(seed):
+@pytest.mark.timeout(900)
+def test_promises_hold_with_each_kind_of_fault(seed):
     plot = Plot(seed)
-    (calm,) = await perform(plot, [{}])
+    (calm,) = asyncio.run(perform(plot, [{}]))  # each story has a time limit of its own
     plans = single_faults(sorted(calm.points))
     random.Random(seed).shuffle(plans)
     one_of_each = {fault: faults for faults in plans for fault in faults.values()}
-    stories = await perform(plot, [*one_of_each.values(), *mixed_faults(calm.points, seed, 2)])
+    stories = asyncio.run(perform(plot, [*one_of_each.values(), *mixed_faults(calm.points, seed, 2)]))
     assert any(story.injected for story in stories)
 
 
