@@ -1,5 +1,7 @@
 """The ``idempotency_key`` of a signal belongs to that signal of that run."""
 
+import os
+
 import pytest
 
 from app.support.apps.upgraded_app import Vote, app
@@ -15,7 +17,7 @@ pytestmark = pytest.mark.portable
 @pytest.mark.parametrize("workers", [None, 1])
 @in_event_loop
 async def test_two_signals_with_one_key_both_arrive_once(workers):
-    async with run_app(app, workers=workers):
+    async with run_app(app, workers=workers, store=os.environ.get("QUORATE_APP_STORE", "cluster")):
         for id in ("first", "second"):
             run = Vote.at(id, timeout=PATIENCE)
             await run.start(2)
@@ -31,7 +33,7 @@ async def test_two_signals_with_one_key_both_arrive_once(workers):
 
 @in_event_loop
 async def test_key_from_before_finalizing_still_drops_its_repetition(not_finalized):
-    async with run_app(app) as rig:
+    async with run_app(app, store=os.environ.get("QUORATE_APP_STORE", "cluster")) as rig:
         run = Vote.at("run", timeout=PATIENCE)
         await run.start(2)
         await run.signal(Vote.yes, "anna", idempotency_key="a")
