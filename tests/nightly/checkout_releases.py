@@ -10,6 +10,8 @@ from typing import NamedTuple
 STAGES = ("screen", "pack", "label")
 TYPES = ("Basket", "Job", "Receipt", "Note")
 """The input, the argument and the result of a step, and a signal."""
+SENT = ("Basket", "Note")
+"""These travel in messages, which wait while no worker has a field to which they give a value."""
 FIRST_FIELDS = 4
 """The fields that the first release gives each type. They hold other values than their defaults."""
 PATCH_CHANCE = 0.7
@@ -87,11 +89,13 @@ class Release(NamedTuple):
     number: int
     fields: dict[str, tuple[str, ...]]
     patches: dict[str, tuple[int, ...]]
+    retired: dict[tuple[str, str], int]
+    """From which release on a field of a message has no value. It is removed when no earlier one can run any more."""
 
     @classmethod
     def first(cls):
         fields = tuple(f"first_{number}" for number in range(FIRST_FIELDS))
-        return cls(0, dict.fromkeys(TYPES, fields), dict.fromkeys(STAGES, ()))
+        return cls(0, dict.fromkeys(TYPES, fields), dict.fromkeys(STAGES, ()), {})
 
     def successor(self, rng: random.Random):
         """Return the next release. It never brings a removed field back: only a rollback does."""
@@ -99,12 +103,18 @@ class Release(NamedTuple):
         growing, shrinking = rng.sample(TYPES, 2)
         place = rng.randint(0, len(fields[growing]))
         fields[growing] = (*fields[growing][:place], f"added_{number}", *fields[growing][place:])
+        retired = dict(self.retired)
+        removed = {field for field, since in retired.items() if number > since + ROLLBACK_MAX}
         if fields[shrinking]:
-            removed = rng.choice(fields[shrinking])
-            fields[shrinking] = tuple(name for name in fields[shrinking] if name != removed)
+            field = shrinking, rng.choice(fields[shrinking])
+            if shrinking in SENT:
+                retired.setdefault(field, number)
+            else:
+                removed.add(field)
+        fields = {type: tuple(name for name in names if (type, name) not in removed) for type, names in fields.items()}
         if rng.random() < PATCH_CHANCE:
             patches[rng.choice(STAGES)] += (number,)
-        return Release(number, fields, patches)
+        return Release(number, fields, patches, retired)
 
     def source(self, example: str) -> str:
         """Return the example with the types and the workflow of this release."""
@@ -134,5 +144,7 @@ class Release(NamedTuple):
         default to a step, which is a real difference for newer code. A new value in the Job would be one too, because
         ``run`` itself makes it.
         """
+        if (type, name) in self.retired:
+            return False
         origin, _, number = name.partition("_")
         return origin == "first" or (type != "Job" and self.number > int(number) + ROLLBACK_MAX)
