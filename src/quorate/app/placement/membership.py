@@ -129,6 +129,7 @@ class Membership:
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
+        self._is_stopping = False
         self._session_keys = 0
         """The limit of keys per session, as this worker last knew it."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -252,6 +253,9 @@ class Membership:
                 limiter.cancel()
             self._host.drop_all()
             self.worker = self._on_lost(self.worker)
+            if self._is_stopping:  # others would give slots to a new session, which nothing ends
+                _log.warning("the worker %s lost its session while it was stopping", self.worker.name)
+                return
             _log.warning("the worker %s lost its session and joins again", self.worker.name)
             self._session = None
             with contextlib.suppress(QuorateError):
@@ -506,7 +510,7 @@ class Membership:
     async def stop(self, seconds: float) -> None:
         """Hand all slots over to other workers, if there are any, and leave the app."""
         deadline = time.monotonic() + seconds
-        session = self._session
+        session, self._is_stopping = self._session, True
         if session is not None and session.alive:
             with contextlib.suppress(QuorateError):
                 await self._leave(session, deadline)
