@@ -150,7 +150,7 @@ async def test_time_limit_and_failure_of_an_attempt_reach_the_new_owner(world):
 
 
 @in_world(workers=2)
-async def test_step_is_repeated_without_a_counted_attempt_if_its_worker_dies_after_the_move(world, caplog):
+async def test_step_is_repeated_without_a_counted_attempt_if_its_worker_dies_after_the_move(world):
     world.scripts["step"] = lambda self: world.act("gate")
     run = await world.start(lambda self, input: self.evaluate("step"))
     await world.gates["gate"].reached()
@@ -160,7 +160,23 @@ async def test_step_is_repeated_without_a_counted_attempt_if_its_worker_dies_aft
     world.gates["gate"].open()
     assert await run.result(timeout=PATIENCE) == "GATE"
     await stopping
-    assert "joins again" not in caplog.text  # or others would give slots to a worker that has gone
+
+
+@in_world(workers=2)
+async def test_stopping_worker_that_loses_its_session_does_not_come_back(world):
+    run = await world.start(lambda self, input: self.do("gate"))
+    await world.gates["gate"].reached()
+    membership, exiting = world.rig.worker_of(run).membership, Gate()
+    membership._finish = lambda deadline: exiting.wait()
+    _, stopping = await begin_stop(world, run)
+    await exiting.reached()
+    await (lost := membership._session).close()
+    await until(lambda: membership._task.done() or membership._session not in (None, lost))
+    exiting.open()
+    await stopping
+    assert membership._session is lost
+    world.gates["gate"].open()
+    assert await run.result(timeout=PATIENCE) == "GATE"
 
 
 @in_world(workers=2)
