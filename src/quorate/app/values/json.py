@@ -1,4 +1,4 @@
-"""Stored values as JSON, and back without loss. Pure.
+"""Stored values as JSON, and the one reader of JSON for the command line and for HTTP. Pure.
 
 MessagePack has types that JSON lacks. Each becomes an object with one member whose name begins with a dollar sign:
 
@@ -7,27 +7,68 @@ MessagePack has types that JSON lacks. Each becomes an object with one member wh
 {'photo': {'$bytes': '/w=='}, 'votes': {'$map': [[7, {'$float': 'inf'}]]}}
 >>> from_json(to_json(data)) == data
 True
+
+:func:`read_value` and :func:`read_arguments` convert JSON to declared types, and never change a value silently:
+
+>>> read_value(parse_json(b"[12.50]"), list[Decimal], Codec())
+[Decimal('12.50')]
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import math
+import os
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Final, final
+from typing import Annotated, Any, Final, Protocol, TypeAlias, final
 
 import msgspec
 
+from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
+from quorate.app.values.codec import Codec
+from quorate.app.values.fidelity import item_kinds
 from quorate.errors import InvalidArgument
+from quorate.mapping import models
 
-__all__ = ["Number", "from_json", "key_fields", "key_of", "parse_json", "timestamp", "to_json"]
+__all__ = [
+    "InvalidField", "Number", "from_json", "key_fields", "key_of", "parse_json", "parse_word", "read_arguments",
+    "read_value", "timestamp", "to_json",
+]  # fmt: skip
+
+Position: TypeAlias = tuple[str | int, ...]
+"""The fields and indexes that lead into a value."""
+
+PROBES_MAX: Final = 100
+"""How often the reader may decode one value again, to learn what its type does with a part."""
 
 _TAGS: Final = frozenset({"$bytes", "$time", "$float", "$map", "$msgpack"})
 _SECONDS_MAX: Final = 253_402_300_799
+_AT: Final = re.compile(r" - at `(?:key` in `)?\$(.*)`$")
+_EXPECTS_TEXT: Final = re.compile(r"Expected `str[^`]*`, got `(int|float|bool|null)`|should be a valid string")
+
+
+@final
+class InvalidField(InvalidArgument):
+    """A part of a JSON value that does not fit its type. ``field`` is its path, such as ``lines[2].price``."""
+
+    field: str = ""
+
+
+class Callee(Protocol):
+    """What the reader needs of a method."""
+
+    @property
+    def shown(self) -> str: ...
+    @property
+    def parameters(self) -> Sequence[Field]: ...
+    @property
+    def codec(self) -> Codec: ...
 
 
 @final
@@ -132,18 +173,290 @@ def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
     return members
 
 
-def parse_json(text: bytes) -> Any:
+def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
     """Parse JSON in any Unicode encoding, with or without a byte order mark. Raises InvalidArgument.
 
-    A number that is not an integer becomes a :class:`Number`.
+    A number that is not an integer becomes a :class:`Number`. With ``is_shell``, the error shows a shell's quotes.
     """
     try:
         return json.loads(text, parse_float=Number, object_pairs_hook=_unique)
     except InvalidArgument:
         raise
     except (ValueError, RecursionError) as error:
-        shown = text[:60].decode(errors="replace")
-        raise InvalidArgument(f"invalid JSON {shown!r}: {error}; text needs double quotes, as in '\"anna\"'") from None
+        shown, example = text[:60].decode(errors="replace"), "'\"anna\"'" if is_shell else '"anna"'
+        raise InvalidArgument(f"invalid JSON {shown!r}: {error}; text needs double quotes, as in {example}") from None
+
+
+def parse_word(word: bytes) -> Any:
+    """Parse a word of a command line or of a query. It is text unless it looks like JSON. Raises InvalidArgument.
+
+    >>> parse_word(b"anna"), parse_word(b"10115"), parse_word(b'"10115"')
+    ('anna', 10115, '10115')
+    """
+    try:
+        return parse_json(word, is_shell=True)
+    except InvalidArgument:
+        if word.lstrip().startswith((b"{", b"[", b'"')):
+            raise
+        return word.decode(errors="surrogateescape")
+
+
+def read_arguments(method: Callee, values: Any, *, is_shell: bool = False) -> tuple[Any, ...]:
+    """Convert a parsed JSON object to all arguments of a method, in order. Raises InvalidField; see ``read_value``."""
+    names = [parameter.name for parameter in method.parameters]
+    known = f"the parameters are: {', '.join(names) or 'none'}"
+    if not isinstance(values, dict):
+        raise _invalid("", f"{method.shown}: expected a JSON object of arguments; {known}")
+    for name in values:
+        if name not in names:
+            raise _invalid(name, f"{method.shown}: unexpected argument {name!r}; {known}")
+    for parameter in method.parameters:
+        if parameter.name not in values and parameter.default is NO_DEFAULT:
+            raise _invalid(parameter.name, f"{method.shown}: the argument {parameter.name!r} is missing")
+    try:
+        return tuple(
+            read_value(values[one.name], one.annotation, method.codec, name=one.name, is_shell=is_shell)
+            if one.name in values
+            else one.default
+            for one in method.parameters
+        )
+    except InvalidField as error:
+        raise _invalid(error.field, f"{method.shown}: {error}") from None
+
+
+def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_shell: bool = False) -> Any:
+    """Convert a result of :func:`parse_json` to a type. Raises InvalidField, whose ``field`` begins with ``name``.
+
+    A ``Decimal`` gets the digits that were written. A field that the type would ignore is refused, and so is a number
+    that would be rounded, unless it is declared as a ``float``. Keys of a dict may be numbers in quotes.
+
+    With ``is_shell``, hints show a shell's quotes. Without it, text for ``bytes`` is Base64, as in a JSON schema.
+    """
+    try:
+        return _Reader(annotation, codec, name, is_shell).read(value)
+    except RecursionError:
+        raise _invalid(name, f"{name or 'the value'} is nested too deeply") from None
+
+
+def _invalid(field: str, message: str) -> InvalidField:
+    error = InvalidField(message)
+    error.field = field
+    return error
+
+
+@final
+class _Reader:
+    """Reads one value.
+
+    Only the codec knows what a type does with a value, for pydantic and converters too. So the reader decodes the
+    value, encodes the result again, and compares that *echo* with what was written. If the echo of a number is text, as
+    for a ``Decimal``, the number is passed as its digits. For a field without an echo, a *probe* shows whether the type
+    ignores it: the value is decoded again, with some text in that place.
+    """
+
+    def __init__(self, annotation: Any, codec: Codec, name: str, is_shell: bool) -> None:
+        self._annotation, self._codec, self._name, self._is_shell = annotation, codec, name, is_shell
+        self._numbers: dict[Position, Number] = {}
+        self._places: dict[Position, object] = {}
+        """For each number and field, a name that it shares with those of the same declaration."""
+        self._probes: dict[object, bool | None] = {}
+        self._inner: dict[tuple[int, str | int], list[Any]] = {}
+        self._in_models: set[int] = set()
+        """The ids of the lists in ``_inner`` that pydantic decodes. Its schemas have plain text for ``bytes``."""
+
+    def read(self, written: Any) -> Any:
+        value = self._prepare(written, _with_roots(members(self._annotation)), ())
+        try:
+            result = self._decode(value)
+        except InvalidField as error:
+            raise _invalid(error.field, f"{error}{self._quoting_hint(written, str(error))}") from None
+        if not self._places:
+            return result
+        echo = self._echo(result)
+        self._check_fields(value, echo)
+        digits = _decimals(self._numbers, echo)
+        value = _replaced(value, digits) if digits else value
+        for position, number in self._numbers.items():
+            if position in digits or number.is_exact:
+                continue
+            # Only a declared float may round. Unlike Any, it does not accept a string.
+            is_float = isinstance(echo.get(position), float) and not self._keeps(value, position, number.text)
+            if not (is_float and number.is_in_range):
+                raise self._error(_shown(position), number.loss)
+        return self._decode(value) if digits else result
+
+    def _prepare(self, value: Any, kinds: list[Any], position: Position) -> Any:
+        """Note the numbers and fields of a value, and tag what JSON can only write as text."""
+        if isinstance(value, Number):
+            self._numbers[position] = value
+            self._places.setdefault(position, id(kinds) if kinds else _field(position))
+            return float(value)
+        if isinstance(value, str):
+            is_base64 = not self._is_shell and _is_only(kinds, (bytes, bytearray)) and id(kinds) not in self._in_models
+            return {"$bytes": value} if is_base64 else value
+        if isinstance(value, list):
+            return [self._prepare(item, self._inside(kinds, at), (*position, at)) for at, item in enumerate(value)]
+        if not isinstance(value, dict):
+            return value
+        is_tagged = len(value) == 1 and value.keys() <= _TAGS
+        if not is_tagged and (pairs := _with_number_keys(value, kinds)):
+            value, is_tagged = {"$map": pairs}, True
+        prepared = {}
+        for key, item in value.items():
+            inner, at = self._inside(kinds, key), (*position, key)
+            if not is_tagged:
+                self._places[at] = id(inner) if inner else _field(at)
+            prepared[key] = self._prepare(item, inner, at)
+        return prepared
+
+    def _inside(self, kinds: list[Any], step: str | int) -> list[Any]:
+        """Return the types of a field or an item, as the same list for each place with the same declaration."""
+        if not any(is_record(class_of(kind)) or class_of(kind) is tuple for kind in kinds) and step not in _TAGS:
+            step = "" if isinstance(step, str) else 0
+        if (inner := self._inner.get((id(kinds), step))) is None:
+            if step == "$map":
+                inner = [list[tuple[key, item]] for key in item_kinds(kinds, 0) for item in item_kinds(kinds, 1)]  # type: ignore[valid-type]
+            else:
+                fields = [field for kind in kinds for field in fields_of(kind) if field.key == step]
+                inner = [kind for field in fields for kind in members(field.annotation)]
+                inner += [] if step in _TAGS else item_kinds(kinds, 1 if isinstance(step, str) else step)
+            inner = self._inner[id(kinds), step] = _with_roots(inner)
+            if id(kinds) in self._in_models or any(models.is_pydantic(class_of(kind)) for kind in kinds):
+                self._in_models.add(id(inner))
+        return inner
+
+    def _decode(self, value: Any) -> Any:
+        try:
+            return self._codec.decode(from_json(value), self._annotation)
+        except InvalidArgument as error:
+            position = next((at for at, part in reversed(list(_parts(value))) if not _is_encodable(part)), ())
+            raise self._error(_shown(position), str(error)) from None
+        except msgspec.DecodeError as error:
+            at = _AT.search(text := str(error))
+            problem, path = (text[: at.start()], at[1]) if at else (text, "")
+            if not path and isinstance(self._annotation, type):
+                problem = problem.replace("Expected `object`", f"Expected `{self._annotation.__name__}`")
+            refusal = self._error(path, problem)
+            refusal.field = f"{refusal.field}{_path_inside(error)}".removeprefix(".")
+            raise refusal from None
+
+    def _echo(self, result: Any) -> dict[Position, Any]:
+        try:
+            return dict(_parts(to_json(self._codec.encode(result))))
+        except (TypeError, ValueError, OverflowError) as error:
+            raise self._error("", f"the value cannot be encoded: {error}") from None
+
+    def _keeps(self, value: Any, position: Position, text: str) -> bool | None:
+        """Return whether text at a position would be in the result, or None if it would be refused."""
+        place = (self._places[position], text.startswith("probe"))
+        if place not in self._probes:
+            if len(self._probes) == PROBES_MAX:
+                raise self._error(_shown(position), "too many fields cannot be checked: send a smaller value")
+            self._probes[place] = None
+            with contextlib.suppress(InvalidField):
+                self._probes[place] = text in self._echo(self._decode(_replaced(value, {position: text}))).values()
+        return self._probes[place]
+
+    def _check_fields(self, value: Any, echo: Mapping[Position, Any]) -> None:
+        """Refuse a field that its type ignores. A type may also leave out a field because it has the default value."""
+        for position in self._places:
+            is_missing = position not in echo and isinstance(echo.get(position[:-1]), dict)
+            if is_missing and self._keeps(value, position, f"probe {os.urandom(8).hex()}") is False:
+                field = f"{self._name}{_shown(position)}".removeprefix(".")
+                advice = "check its spelling, and write the name of a field instead of its alias"
+                raise _invalid(field, f"unknown field {field}: {advice}")
+
+    def _quoting_hint(self, written: Any, error: str) -> str:
+        """Return advice if text, such as a postal code, was written as another type of JSON."""
+        if self._is_shell and not isinstance(written, (str, list, dict)):
+            text = written.text if isinstance(written, Number) else json.dumps(written)
+            with contextlib.suppress(InvalidField):
+                self._decode(text)
+                return f"; to pass {text} as text, put double quotes inside single quotes: '\"{text}\"'"
+        if _EXPECTS_TEXT.search(error):
+            return '; in JSON, text needs double quotes even if it looks like a number: "10115"'
+        return ""
+
+    def _error(self, path: str, problem: str) -> InvalidField:
+        field = f"{self._name}{path}".removeprefix(".")
+        return _invalid(field, f"{field}: {problem}" if field else problem)
+
+
+def _with_roots(kinds: list[Any]) -> list[Any]:
+    """Add the type of the root of each ``RootModel``, and leave out None."""
+    roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
+    inner = [kind for root in roots for kind in members(fields_of(root)[0].annotation)]
+    return [kind for kind in (*kinds, *inner) if kind is not type(None)]
+
+
+def _is_only(kinds: list[Any], classes: tuple[type, ...]) -> bool:
+    return bool(kinds) and all(isinstance(kind, type) and issubclass(kind, classes) for kind in kinds)
+
+
+def _with_number_keys(value: dict[str, Any], kinds: list[Any]) -> list[list[Any]]:
+    """Return the pairs of an object for a dict whose keys are declared as numbers, or else nothing."""
+    if any(is_record(class_of(kind)) for kind in kinds) or not _is_only(item_kinds(kinds, 0), (int, float)):
+        return []
+    with contextlib.suppress(ValueError):
+        return [[json.loads(key, parse_float=Number), item] for key, item in value.items()]
+    return []
+
+
+def _is_encodable(part: Any) -> bool:
+    """Return whether a part has a stored form, without regard to the items of lists and objects."""
+    if isinstance(part, list) or (isinstance(part, dict) and not part.keys() & _TAGS):
+        return True
+    with contextlib.suppress(InvalidArgument):
+        return bool(from_json(part))
+    return False
+
+
+def _path_inside(error: msgspec.DecodeError) -> str:
+    """Return the rest of the path to a wrong field. msgspec's path ends at a model, and before a missing field."""
+    if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
+        return _shown(cause.errors()[0]["loc"])  # type: ignore[union-attr]
+    named = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
+    return f".{named[1]}" if named else ""
+
+
+def _decimals(numbers: Mapping[Position, Number], echo: Mapping[Position, Any]) -> dict[Position, str]:
+    """Return the digits of the numbers that have become text. Indexes are ignored, because a set has no order."""
+    texts = set()
+    for position, part in echo.items() if numbers else ():
+        if isinstance(part, str):
+            with contextlib.suppress(ValueError):
+                texts.add((_field(position), float(part)))
+    return {
+        position: number.text
+        for position, number in numbers.items()
+        if (_field(position), float(number)) in texts and not isinstance(echo.get(position), (int, float))
+    }
+
+
+def _parts(value: Any, position: Position = ()) -> Iterator[tuple[Position, Any]]:
+    yield position, value
+    if isinstance(value, (dict, list)):
+        for step, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _parts(item, (*position, step))
+
+
+def _replaced(value: Any, parts: Mapping[Position, Any], position: Position = ()) -> Any:
+    if position in parts:
+        return parts[position]
+    if isinstance(value, dict):
+        return {name: _replaced(item, parts, (*position, name)) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_replaced(item, parts, (*position, index)) for index, item in enumerate(value)]
+    return value
+
+
+def _field(position: Position) -> Position:
+    """Return a position without its indexes."""
+    return tuple(step for step in position if isinstance(step, str))
+
+
+def _shown(position: Position) -> str:
+    return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in position)
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:

@@ -188,7 +188,7 @@ def set_state(
         raise InvalidArgument("too many arguments: put single quotes around the JSON")
     if map_name is not None and (item is None or schema is not None):
         raise InvalidArgument("a map is set item by item, and has no schema: write --map NAME --item KEY")
-    value = from_json(parse_json(sys.stdin.buffer.read() if words[-1] == b"-" else words[-1]))
+    value = from_json(parse_json(sys.stdin.buffer.read() if words[-1] == b"-" else words[-1], is_shell=True))
     _write(words[0] if len(words) == 2 else None, value, schema, map_name, item, **options)
 
 
