@@ -220,7 +220,7 @@ class Method(BaseMethod):
         self.name = name
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
-        self._codec = codec
+        self.codec: Final = codec
         self.is_read = self.kind == "read"
         self.is_cast = self.kind == "cast"
         self.is_stream = self.kind == "stream"
@@ -260,7 +260,7 @@ class Method(BaseMethod):
                 f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
                 "define them at the top level of a module"
             ) from error
-        described = [
+        self.parameters: Final = [
             Field(name, position, types[position], self._defaults.get(name, NO_DEFAULT))
             for position, name in enumerate(self._names)
         ]
@@ -271,9 +271,9 @@ class Method(BaseMethod):
         )
         self._starts_run: Final = hasattr(function, _STARTS_RUN)
         self._has_notes: Final = self._starts_run and self._has_factories
-        self.signature = signature_of(described, codec, has_notes=self._has_notes)
+        self.signature = signature_of(self.parameters, codec, has_notes=self._has_notes)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
-        self._shapes: Final = Shapes(codec, described)
+        self._shapes: Final = Shapes(codec, self.parameters)
         self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, types))
         self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_stored_by_name, types)))
         """False if arguments that are stored themselves can be compared as well without a shape."""
@@ -305,7 +305,7 @@ class Method(BaseMethod):
         problems = []
         for part, annotation in self._annotations():
             try:
-                self._codec.check(annotation)
+                self.codec.check(annotation)
             except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
                 problems.append(f"{self.shown}, {part}: {error}")
         return problems
@@ -372,11 +372,11 @@ class Method(BaseMethod):
         values = self._without_last_defaults(self._bind(arguments, named))
         if len(values) == len(self._names) and not self._has_factories:
             return b""
-        return self._codec.digest(values, models.is_generated)
+        return self.codec.digest(values, models.is_generated)
 
     def digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of arguments that can be encoded."""
-        return self._codec.digest(self._bind(arguments, named))
+        return self.codec.digest(self._bind(arguments, named))
 
     def step_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
@@ -390,7 +390,7 @@ class Method(BaseMethod):
             for position, (value, name) in enumerate(zip(values, self._names, strict=True))
             if name not in self._defaults or not is_equal(value, self._defaults[name])
         ]
-        return self._codec.digest(given, omit, lacks) if given else b""
+        return self.codec.digest(given, omit, lacks) if given else b""
 
     def _without_last_defaults(self, arguments: Sequence[Any]) -> list[Any]:
         values = list(arguments)
@@ -437,7 +437,7 @@ class Method(BaseMethod):
 
         def has_digest(generated: models.Omit, lacks: models.Omit) -> bool:
             return self._step_digest(values, generated, lacks) in digests or any(
-                self._codec.digest(values[:count], omit, lacks) in digests
+                self.codec.digest(values[:count], omit, lacks) in digests
                 for count in counts
                 for omit in (models.is_excluded, generated)
             )
