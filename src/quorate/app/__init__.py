@@ -41,6 +41,8 @@ from quorate.app.state.store import IndexStore, StateStore
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
+from quorate.app.workflows.mapping import map
+from quorate.app.workflows.outputs import Output, Retried
 from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
@@ -56,7 +58,9 @@ __all__ = [
     "IndexStore",
     "Listing",
     "NoSuchRun",
+    "Output",
     "Proceed",
+    "Retried",
     "Retry",
     "RetryAfter",
     "Run",
@@ -75,6 +79,7 @@ __all__ = [
     "headers",
     "is_replaying",
     "logger",
+    "map",
     "now",
     "read",
     "step",

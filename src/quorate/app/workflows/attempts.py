@@ -30,6 +30,7 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
+from quorate.app.workflows.emitter import Emitter
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
 from quorate.app.workflows.program import STORED_BYTES_MAX, Program, StepContext
@@ -274,6 +275,9 @@ class Attempt:
         extensions = program.extensions
         context.runtime, context.deadline = environment.runtime, time.monotonic() + step.policy.timeout
         proceed = functools.partial(method.start, self._instance, method.decode_arguments(step.arguments))
+        if program.outputs:
+            emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
+            proceed = functools.partial(emitter.run, proceed)
         token, finishes = current.set(context), []
         current_headers.set(step.headers)
         environment.deadlines.add(context.deadline, Attempt._time_out, self)

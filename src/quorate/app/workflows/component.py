@@ -37,6 +37,8 @@ from quorate.app.workflows.journal import (
     Status,
     WorkflowStatus,
 )
+from quorate.app.workflows.output_log import OutputPage
+from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.program import POLICY, Program
 from quorate.app.workflows.repair import find_position
 from quorate.app.workflows.stored import StoredRun
@@ -50,6 +52,7 @@ from quorate.errors import (
     QuorateError,
     Rejected,
     RunEnded,
+    Unreachable,
     Unsupported,
 )
 from quorate.limits import SLOTS_MAX
@@ -60,9 +63,9 @@ IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
 PAGE_ENTRIES: Final = 500
 PAGE_BYTES: Final = 1 << 20
-_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "repair", "terminate")
+_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items")
 """Middleware and observers do not see these."""
-_LATER_NAMES: Final = {"resume", "__getattr__"}
+_LATER_NAMES: Final = {"resume", "events", "__getattr__"}
 """Methods of the handle that Quorate 0.3 did not have, and that a step may therefore be named after."""
 
 
@@ -144,6 +147,8 @@ class Runs(Component[str]):
 
     def _on_driver_end(self) -> None:
         self._driver = None
+        if self._stored.outputs is not None and self._stored.record.ended is not None:
+            self._stored.outputs.wake_readers()
         for waiter in self._waiters or ():
             if not waiter.done() and self._stored.record.ended is not None:
                 waiter.set_result(None)
@@ -240,7 +245,32 @@ class Runs(Component[str]):
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
             yield JournalEntry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
+    @stream
+    async def events(self, output: str, after: int | None, seconds: float) -> AsyncIterator[OutputPage]:
+        """Yield the next items of an output. If there are none, wait for one first, at most ``seconds``."""
+        program, record, log = self.__quorate_program__, await self._record(), self._stored.outputs
+        with _refusing():
+            if log is None or output not in program.outputs:
+                known = ", ".join(program.outputs) or "none"
+                raise InvalidArgument(f"unknown output {output!r}: {program.name} has {known}")
+            after = log.start_of(output, after)
+        if record.ended is None and seconds:
+            await log.wait(output, after, seconds, self.engine.environment.deadlines)
+        try:
+            page = await log.read(output, after, record.started, self._stored.record.ended is not None)
+        except QuorateError as error:  # a restart has dropped the items meanwhile, or the store is away
+            raise Refused(Unreachable(str(error))) from None
+        yield page
+
     # For other runs
+
+    @call
+    async def add_items(
+        self, incarnation: str, step: str, attempt: str, index: int, items: list[tuple[str, bytes]]
+    ) -> bool:
+        """Store the items of an attempt that goes on in a former owner of the run. Returns whether they fit."""
+        record, log = await self._record(is_running=True), self._stored.outputs
+        return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
 
     @call(idempotent=True)
     async def follow(self, parent: Parent, arguments: bytes) -> bool:
@@ -359,7 +389,8 @@ def define_workflow(
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds)
+    outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs)
 
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)
@@ -389,8 +420,9 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         if get_mark(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
     for name in dir(Workflow):
-        if isinstance(getattr(cls, name, None), Signal):
-            raise ConfigError(f"{cls.__name__}.{name} cannot be a signal, because workflows use that name: rename it")
+        if isinstance(getattr(cls, name, None), (Signal, Output)):
+            role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
+            raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")
     for base in cls.__mro__:
         for generic in vars(base).get("__orig_bases__", ()):
             types = get_args(generic)

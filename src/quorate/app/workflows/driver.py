@@ -178,13 +178,17 @@ class Driver:
 
     async def _drive(self, input: JournalEntry | None) -> None:
         self._program.extensions.resume(self._stored.record.headers)
+        outputs = self._stored.outputs
         try:
             if input is not None:
                 await self._stored.state.wait_until_durable()
                 self._begin(input)
             while self.state != "stopped":
                 try:
-                    await _ACTIONS[self.state](self)
+                    if outputs is not None and self.state in ("running", "resuming"):
+                        await outputs.take(self.replay)
+                    if self.state in _ACTIONS:
+                        await _ACTIONS[self.state](self)
                 except Moved:  # noqa: PERF203
                     if self._activation.ending is None or self._stored.state.refusal is not None:
                         raise
@@ -215,7 +219,8 @@ class Driver:
             await self._commit()
         elif len(finished) == 1 and finished[0].entry.ended is not None:
             is_first_try = isinstance(finished[0], Attempt) and not finished[0].is_inherited
-            if is_first_try and len(replay.steps) == 1 and not (has_waits or self._engine.replays_always):
+            must_store = has_waits or self._engine.replays_always or self._program.outputs
+            if is_first_try and len(replay.steps) == 1 and not must_store:
                 await self._go_ahead()
             else:
                 self._deliver([await self._store_one()])

@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
 from quorate.app.calling.reference import Reference
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.context import current
+from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.journal import JournalEntry, WorkflowStatus
+from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
 from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
@@ -129,7 +131,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         def __getattr__(self, name: str) -> Any:
             raise AttributeError(
-                f"the run {self!r} has no method {name!r}: use start, signal, cancel, resume, status or result"
+                f"the run {self!r} has no method {name!r}: use start, signal, cancel, resume, status, events or result"
             )
 
     def _with(self, timeout: float, idempotency_key: str | None) -> object:
@@ -179,6 +181,34 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
         """Return the state of the run. Raises NoSuchRun."""
         return self._call("status")  # type: ignore[no-any-return]
+
+    def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
+        """Yield the items of an ``output`` with their numbers, from 1, until the run has ended.
+
+        ``after`` is the number of the last item that the reader has. By default it begins with the oldest stored item.
+
+        Raises InvalidArgument. The iteration raises NoSuchRun, InvalidArgument for a number beyond the end, Compacted
+        if ``restart()`` has dropped the next item, and Unreachable if no worker has served the run for a minute.
+        """
+        program, method = self._program, page_method(self.definition.name)
+        if not isinstance(output, Output) or output.name not in program.outputs:
+            known = ", ".join(f"{program.cls.__name__}.{name}" for name in program.outputs) or "none"
+            raise InvalidArgument(
+                f"invalid output {output!r} for {self!r}: expected one of its class, which has {known}"
+            )
+        if after is not None and (type(after) is not int or not 0 <= after < 1 << 63):
+            raise InvalidArgument(f"invalid after={after!r}: expected the number of an item, or 0")
+        if isinstance(context := current.get(), RunContext):
+            context.replay.stop("run() reads an output, which a replay would do again: move that into a @q.step")
+
+        def ask(after: int | None, seconds: float) -> Any:
+            reference = self._with(seconds + self.timeout, None)
+            return self.caller.call(reference, method, (output.name, after, seconds), {})
+
+        def decode(data: bytes) -> Any:
+            return program.decode(data, program.outputs[output.name], f"an item of the output {output.name}")
+
+        return Listing(read_events(repr(self), ask, after, decode))
 
     def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.

@@ -9,7 +9,7 @@ import inspect
 import itertools
 import os
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import FrameType
 from typing import Any, Final, Literal, NamedTuple, final
 
@@ -49,7 +49,10 @@ class StepPolicy(NamedTuple):
 class StepContext(Context):
     """The context of one attempt at a ``@step``. ``mistake`` is a reason for the run to be stuck, with its line."""
 
-    __slots__ = ("attempt", "mistake", "program", "run_id", "step_id")
+    __slots__ = ("attempt", "emit", "mistake", "program", "run_id", "step_id")
+
+    emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
+    """Adds an encoded item to an output. It is set only if the workflow has outputs."""
 
     def __init__(self, name: str, program: Program, run_id: str, step_id: str, attempt: int) -> None:
         super().__init__(name)
@@ -66,7 +69,7 @@ class Program:
 
     def __init__(
         self, name: str, cls: type[Any], extensions: Extensions, types: tuple[Any, ...], signals: dict[str, Any],
-        retention: float,
+        retention: float, outputs: dict[str, Any],
     ) -> None:  # fmt: skip
         self.name: Final = name
         self.cls: Final = cls
@@ -74,6 +77,8 @@ class Program:
         self.input_type, self.result_type = types
         self.signals: Final = signals
         """The type of each signal."""
+        self.outputs: Final = outputs
+        """The type of the items of each output."""
         self.retention: Final = retention
         members = dict(inspect.getmembers(cls, inspect.isfunction))
         self._policies: dict[StepPolicy, str] = {

@@ -87,6 +87,8 @@ async def apply_repair(
             batch, size = {}, 0
         batch[key], size = replacement, size + entries[key].size
     await in_turn(functools.partial(_rewrite, stored, entries, batch))
+    if stored.outputs is not None:
+        await stored.outputs.repair(repair.position, {key for key, _ in _outcomes(entries)} - changes.keys())
     last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
 
     async def finish() -> None:

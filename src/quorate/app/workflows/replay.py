@@ -137,6 +137,10 @@ class Replay:
         """A mistake that does no harm to the run."""
         self.held: list[Callable[[], object]] | None = None
         """While the last outcome is not durable yet: the functions that log what the code has logged since."""
+        self.emitted: list[tuple[tuple[int, int], str, bytes, str]] = []
+        """The items that the driver has not taken yet, each with its ``last_emit``, output and line."""
+        self.last_emit = 0, 0
+        """The position behind which the code has last emitted an item, and how many it has emitted there."""
         self.instance: Any = object.__new__(program.cls)
         vars(self.instance).update(resources, id=id)
         self._record = record

@@ -15,6 +15,7 @@ from quorate.app.state.runs import RUNNING
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import END, INPUT, VERSION, Error, JournalEntry, Parent, Repair, RunRecord
+from quorate.app.workflows.output_log import OutputLog
 from quorate.app.workflows.program import Program
 from quorate.errors import Overloaded
 from quorate.limits import VALUE_BYTES_MAX
@@ -43,6 +44,7 @@ class StoredRun:
     def __init__(self, state: StateView, program: Program, clock: Clock) -> None:
         self.state: Final = state
         self.journal: Final = state.map("journal", JournalEntry)
+        self.outputs: Final = OutputLog(state) if program.outputs else None
         self.exists = False
         largest = min(state.key.slot.storage.store.value_max, VALUE_BYTES_MAX)
         self.value_max: Final = max(largest - OVERHEAD_BYTES, largest // 2)
@@ -57,6 +59,8 @@ class StoredRun:
         """Read the record."""
         record: RunRecord | None = await self.state.get(RunRecord, default=None)
         if record is not None:
+            if self.outputs is not None:
+                await self.outputs.load()
             self.record, self.exists = record, True
 
     @property
@@ -127,6 +131,8 @@ class StoredRun:
     async def restart(self, input: bytes) -> JournalEntry:
         """Begin a new incarnation, and return the entry of its input."""
         await self.journal.clear()
+        if self.outputs is not None:
+            await self.outputs.restart()
         await self.save(
             incarnation=os.urandom(12).hex(), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
             known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",

@@ -1,0 +1,100 @@
+"""Stores the items that one attempt at a step emits. After a move, it sends them to the run's new owner."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, final
+
+from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.output_log import BATCH_BYTES, TOO_MANY, OutputLog, take_batch
+from quorate.app.workflows.program import StepContext
+from quorate.app.workflows.steps import Step
+from quorate.app.workflows.stored import StoredRun
+from quorate.errors import ConfigError, InvalidArgument, LimitExceeded, QuorateError
+
+__all__ = ["Emitter"]
+
+PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES
+"""``emit`` waits while this much is not stored yet."""
+SEND_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 0.1
+
+
+@final
+class Emitter:
+    """One batch is under way at a time, and the items that arrive meanwhile form the next one."""
+
+    def __init__(
+        self, engine: Engine, stored: StoredRun, step: Step, context: StepContext, is_stopped: Callable[[], bool]
+    ) -> None:
+        assert stored.outputs is not None, "the workflow has outputs"
+        self._log: OutputLog = stored.outputs
+        self._engine = engine
+        self._stored = stored
+        self._step = step
+        self._context = context
+        self._is_stopped = is_stopped
+        self._id = os.urandom(6).hex()
+        self._pending: list[tuple[str, bytes]] = []
+        self._pending_bytes = self._index = 0
+        self._sender: asyncio.Task[None] | None = None
+        self._is_open = True
+
+    async def run(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the code of the step, and end as it has ended when its items are durable."""
+        log, key = self._log, self._step.key
+        self._context.emit, log.attempts[key] = self._emit, self._id
+        try:
+            if log.has_items_of(key):
+                await asyncio.shield(log.retract_step(key))  # an interrupted write would replace the instance
+            return await proceed()
+        finally:
+            self._is_open = False
+            try:
+                if self._sender is not None and not self._is_stopped():
+                    await asyncio.wait([self._sender])
+            finally:
+                self._pending.clear()
+                if log.attempts.get(key) == self._id:
+                    del log.attempts[key]
+
+    async def _emit(self, name: str, data: bytes) -> None:
+        while self._pending_bytes > PENDING_BYTES_MAX and self._sender is not None:
+            await asyncio.wait([self._sender])
+        if self._context.mistake is not None:
+            raise LimitExceeded(self._context.mistake[0])
+        if not self._is_open:
+            raise ConfigError(f"the step {self._step.name}() has ended, so its tasks cannot emit: await them in it")
+        self._pending.append((name, data))
+        self._pending_bytes += len(data) + 16
+        if self._sender is None:
+            self._sender = self._engine.environment.tasks.start(self._send_all())
+
+    async def _send_all(self) -> None:
+        while self._pending and not self._is_stopped() and self._stored.record.ended is None:
+            items = take_batch(self._pending)
+            try:
+                has_room = await self._send(items)
+            except InvalidArgument:  # the run has ended
+                break
+            except QuorateError:
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            if not has_room:
+                self._context.mistake = TOO_MANY, self._step.line
+                break
+            del self._pending[: len(items)]
+            self._index += len(items)
+            self._pending_bytes -= sum(len(data) + 16 for _, data in items)
+        self._pending.clear()
+        self._sender, self._pending_bytes = None, 0
+
+    async def _send(self, items: list[tuple[str, bytes]]) -> bool:
+        state, arguments = self._stored.state, (self._step.key, self._id, self._index, items)
+        if state.refusal is None:
+            return await self._log.append(*arguments)
+        address = state.key.address
+        run = self._engine.caller.reference(state.definition, address.key, address.slot, SEND_SECONDS)
+        return bool(await run.add_items(self._stored.record.incarnation, *arguments))

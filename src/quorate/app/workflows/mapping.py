@@ -1,0 +1,71 @@
+"""``q.map``: a step for each of many items, with a bound on how many are open."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Literal, TypeVar, overload
+
+from quorate.app.model.context import current
+from quorate.app.workflows.replay import RunContext
+from quorate.errors import Canceled, InvalidArgument
+
+__all__ = ["map"]
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@overload
+async def map(
+    function: Callable[[T], Awaitable[R]], items: Iterable[T], /, *, window: int,
+    return_exceptions: Literal[False] = False,
+) -> list[R]: ...  # fmt: skip
+@overload
+async def map(
+    function: Callable[[T], Awaitable[R]], items: Iterable[T], /, *, window: int, return_exceptions: bool
+) -> list[R | Exception]: ...
+async def map(
+    function: Callable[[T], Awaitable[Any]], items: Iterable[T], /, *, window: int, return_exceptions: bool = False
+) -> list[Any]:
+    """Await ``function(item)`` for each of the ``items``, and return the results in the order of the items.
+
+    * ``function``: a step, an idempotent call, or an ``async`` function that awaits steps.
+    * ``window``: how many items are open at a time.
+    * ``return_exceptions``: whether an error takes the place of its item's result. Otherwise the first error cancels
+      the other items, and is raised when they have ended. The cancel of the run is always raised.
+
+    Raises InvalidArgument for a ``window`` that is not a whole number of at least 1.
+    """
+    if type(window) is not int or window < 1:
+        raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
+    results: list[Any] = list(items)
+    pending, was_canceled = enumerate(results), _is_run_canceled()
+
+    async def work() -> None:
+        for index, item in pending:
+            try:
+                results[index] = await function(item)
+            except Exception as error:  # noqa: PERF203
+                # The result of a canceled child raises Canceled too, and that is an ordinary error.
+                is_cancel = isinstance(error, Canceled) and _is_run_canceled() and not was_canceled
+                if is_cancel or not return_exceptions:
+                    raise
+                results[index] = error
+
+    tasks = [asyncio.ensure_future(work()) for _ in range(min(window, len(results)))]
+    try:
+        await asyncio.gather(*tasks)
+    except asyncio.CancelledError:  # it has reached all tasks, and a second one would interrupt their clean-up
+        raise
+    except Exception:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        raise
+    return results
+
+
+def _is_run_canceled() -> bool:
+    context = current.get()
+    return isinstance(context, RunContext) and context.replay.is_canceled

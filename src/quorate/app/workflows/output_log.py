@@ -1,0 +1,307 @@
+"""The stored items of a run's outputs, in the map ``outputs`` of its key. This is version 1 of that format.
+
+::
+
+    .                          the summary: the numbers in use, and how far the code has come
+    <output>/<last number>     a batch of items from one step, or from run() behind one outcome
+
+Every commit of batches also has the summary. An item of ``run`` is identified by the position of the last outcome and
+by its number behind that outcome, so a replay adds nothing. An item of a step is identified by its attempt and by its
+index in that attempt, so it can be sent again after a move.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from typing import Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.core._core import Changes, Deadlines
+from quorate.app.state.store import Entry
+from quorate.app.state.view import StateView
+from quorate.app.workflows.replay import Replay
+from quorate.errors import InvalidArgument, Unsupported
+
+__all__ = ["BATCH_BYTES", "ITEMS_MAX", "ITEM_BYTES_MAX", "TOO_MANY", "OutputLog", "OutputPage", "take_batch"]
+
+VERSION: Final = 1
+ITEMS_MAX: Final = 100_000
+ITEM_BYTES_MAX: Final = 64 << 10
+BATCH_BYTES: Final = 64 << 10
+"""A batch ends with the item that exceeds this size."""
+BATCH_OUTPUTS: Final = 8
+RETRIED_MAX: Final = 10_000
+"""The most numbers in one ``Retried``."""
+PAGE_BATCHES: Final = 64
+PAGE_BYTES: Final = 512 << 10
+RECENT_BATCHES: Final = 8
+"""How many batches of an output stay in memory while it has readers."""
+TOO_MANY: Final = f"a run emits at most {ITEMS_MAX:,} items: emit larger ones, or call self.restart() before that"
+_MAP: Final = "outputs"
+_SUMMARY: Final = "."
+
+Item: TypeAlias = bytes | tuple[int, ...]
+"""An encoded item, or the numbers of a ``Retried``."""
+Emitted: TypeAlias = tuple[str, bytes]
+"""The name of an output, and an encoded item."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Batch(msgspec.Struct, array_like=True, gc=False):
+    first: int
+    items: list[Item]
+    step: str
+    """Empty for the items of ``run``, and for a ``Retried``."""
+    position: int
+
+    @property
+    def numbers(self) -> range:
+        return range(self.first, self.first + len(self.items))
+
+
+class _Mark(msgspec.Struct, array_like=True):
+    """The last attempt of an open step that has emitted: how many of its items are stored, and the first numbers."""
+
+    attempt: str
+    count: int
+    firsts: dict[str, int]
+
+
+class _Summary(msgspec.Struct, omit_defaults=True):
+    version: int
+    ends: dict[str, int] = {}
+    """The last number of each output."""
+    dropped: dict[str, int] = {}
+    """The last number before the last restart."""
+    count: int = 0
+    last_emit: tuple[int, int] = (0, 0)
+    marks: dict[str, _Mark] = {}
+
+
+class OutputPage(msgspec.Struct, array_like=True):
+    """The items behind the number ``after``. That is higher than the reader has asked for if items were dropped."""
+
+    started: float
+    """When the run was started."""
+    after: int
+    items: list[Item]
+    is_last: bool = False
+
+
+def take_batch(items: Iterable[Emitted]) -> list[Emitted]:
+    """Return the first items, as many as fit into a commit."""
+    batch, size, names = list[Emitted](), 0, set[str]()
+    for item in items:
+        batch.append(item)
+        names.add(item[0])
+        size += len(item[1]) + 5
+        if size > BATCH_BYTES or len(names) == BATCH_OUTPUTS:
+            break
+    return batch
+
+
+@final
+class OutputLog:
+    """The outputs of one run. Each write is a commit of its own, and a failed one has the instance replaced."""
+
+    def __init__(self, state: StateView) -> None:
+        self.attempts: Final[dict[str, str]] = {}
+        """The ids of the attempts that run under this owner, by step."""
+        self._state = state
+        self._rows = state.map(_MAP, _Batch)
+        self._summary = _Summary(VERSION)
+        self._durable: dict[str, int] = {}
+        """The last number of each output that readers may see."""
+        self._recent: dict[str, deque[_Batch]] = {}
+        self._readers: set[asyncio.Future[None]] = set()
+
+    async def load(self) -> None:
+        """Read the summary of a run that exists."""
+        self._summary = await self._state.map(_MAP, _Summary).get(_SUMMARY) or self._summary
+        if self._summary.version > VERSION:
+            raise Unsupported(f"a later version of Quorate has stored the outputs of {self._state.key.shown}: upgrade")
+        self._durable = dict(self._summary.ends)
+
+    # Writing
+
+    async def take(self, replay: Replay) -> None:
+        """Store the new items of ``run``, which has seen only durable outcomes. Too many make the run stuck."""
+        emitted, replay.emitted, summary = replay.emitted, [], self._summary
+        if replay.fault is not None and not replay.can_cancel_bug:  # the code does not match the journal
+            return
+        if summary.marks and replay.fault is None:
+            summary.marks = {key: mark for key, mark in summary.marks.items() if key in replay.steps}
+        new = [emit for emit in emitted if emit[0] > summary.last_emit]
+        for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
+            emits = deque(group)
+            while emits:
+                await self._prepare()
+                if summary.count >= ITEMS_MAX:
+                    replay.refuse(TOO_MANY, emits[0][3])
+                    return
+                items = take_batch(emit[1:3] for emit in itertools.islice(emits, ITEMS_MAX - summary.count))
+                summary.last_emit = [emits.popleft() for _ in items][-1][0]
+                await self._store(self._number(items, "", position))
+
+    async def append(self, step: str, attempt: str, index: int, items: Sequence[Emitted]) -> bool:
+        """Store the items of an attempt from an index on, unless a later one has begun. Returns whether they fit."""
+        await self._prepare()
+        mark = self._summary.marks.get(step) or _Mark(attempt, 0, {})
+        if mark.attempt != attempt or self.attempts.get(step, attempt) != attempt or index > mark.count:
+            return True
+        items = items[mark.count - index :]
+        if self._summary.count + len(items) > ITEMS_MAX:
+            return False
+        batches = self._number(items, step, 0)
+        mark.count += len(items)
+        mark.firsts = {name: batch.first for name, batch in batches.items()} | mark.firsts
+        self._summary.marks[step] = mark
+        await self._store(batches)
+        return True
+
+    def has_items_of(self, step: str) -> bool:
+        """Return whether an earlier attempt at an open step has emitted items."""
+        return step in self._summary.marks
+
+    async def retract_step(self, step: str) -> None:
+        """Tell the readers to discard the items of a step's last attempt."""
+        await self._state.wait_until_durable()
+        for name, first in self._summary.marks[step].firsts.items():
+            batches = self._scan(name, first - 1)
+            await self._retract(name, [n async for batch in batches if batch.step == step for n in batch.numbers])
+        self._summary.marks.pop(step, None)
+        await self._prepare()
+        await self._store({})
+
+    async def repair(self, position: int, kept: Container[str]) -> None:
+        """Retract the items of all steps but the ``kept`` ones, and those that ``run`` has emitted from a position on.
+
+        This may be repeated after a crash.
+        """
+        summary = self._summary
+        for name in list(summary.ends):
+            numbers: dict[int, None] = {}
+            async for batch in self._scan(name, 0):
+                if isinstance(batch.items[0], tuple):
+                    for number in batch.items[0]:
+                        numbers.pop(number, None)
+                elif batch.step not in kept if batch.step else batch.position >= position:
+                    numbers.update(dict.fromkeys(batch.numbers))
+            await self._retract(name, list(numbers))
+        await self._prepare()
+        summary.marks, summary.last_emit = {}, min(summary.last_emit, (position, 0))
+        await self._store({})
+
+    async def restart(self) -> None:
+        """Drop all items, as a part of the running transaction. The numbers go on."""
+        if ends := self._summary.ends:
+            self._summary = _Summary(VERSION, dict(ends), dict(ends))
+            await self._rows.clear()
+            await self._state.map(_MAP, _Summary).put(_SUMMARY, self._summary)
+
+    async def _retract(self, name: str, numbers: list[int]) -> None:
+        for start in range(0, len(numbers), RETRIED_MAX):
+            await self._prepare()
+            number = self._summary.ends[name] = self._summary.ends[name] + 1
+            await self._store({name: _Batch(number, [tuple(numbers[start : start + RETRIED_MAX])], "", 0)})
+
+    async def _prepare(self) -> None:
+        """Raise if the key may not be written. Nothing may be awaited between this and :meth:`_store`."""
+        if not self._state.key.is_loaded:
+            await self._state.prepare()
+        if (refusal := self._state.refusal) is not None:
+            raise type(refusal)(*refusal.args)
+
+    def _number(self, items: Sequence[Emitted], step: str, position: int) -> dict[str, _Batch]:
+        ends, batches = self._summary.ends, dict[str, _Batch]()
+        for name, data in items:
+            number = ends[name] = ends.get(name, 0) + 1
+            if name not in batches:
+                batches[name] = _Batch(number, [], step, position)
+            batches[name].items.append(data)
+        self._summary.count += len(items)
+        return batches
+
+    async def _store(self, batches: dict[str, _Batch]) -> None:
+        head, changes = self._state.key.latest, Changes()
+        generation = head.generation(_MAP)
+        if _MAP not in (head.generations or ()):
+            changes.generations[_MAP] = generation
+        rows = {_row_name(name, batch.numbers[-1]): _encode(batch) for name, batch in batches.items()}
+        for name, value in (rows | {_SUMMARY: _encode(self._summary)}).items():
+            changes.add(Entry("item", f"{_MAP}/{generation}/{name}".encode(), value))
+        await self._state.save(changes)
+        for name, batch in batches.items():
+            self._durable[name] = max(self._durable.get(name, 0), batch.numbers[-1])
+            if name in self._recent:
+                self._recent[name].append(batch)
+        self.wake_readers()
+
+    # Reading
+
+    def wake_readers(self) -> None:
+        """End the waits of :meth:`wait`."""
+        for reader in self._readers:
+            _release(reader)
+
+    def start_of(self, name: str, after: int | None) -> int:
+        """Return the number behind which a reader goes on. Raises InvalidArgument beyond the end."""
+        if after is None:
+            return self._summary.dropped.get(name, 0)
+        if after > (end := self._summary.ends.get(name, 0)):
+            raise InvalidArgument(
+                f"invalid after={after}: the output {name} of {self._state.key.shown} ends at number {end} so far"
+            )
+        return after
+
+    async def wait(self, name: str, after: int, seconds: float, deadlines: Deadlines) -> None:
+        """Wait for an item behind a number. This may return earlier."""
+        if self._durable.get(name, 0) <= after:
+            if name not in self._recent:
+                self._recent[name] = deque(maxlen=RECENT_BATCHES)
+            self._readers.add(reader := asyncio.Future[None]())
+            deadlines.add(time.monotonic() + seconds, _release, reader)
+            try:
+                await reader
+            finally:
+                self._readers.remove(reader)
+                deadlines.remove(reader)
+
+    async def read(self, name: str, after: int, started: float, has_ended: bool) -> OutputPage:
+        """Return the next durable items behind a number."""
+        page = OutputPage(started, after, list(_items_behind(after, self._recent.get(name, ()))))
+        if not page.items and self._summary.dropped.get(name, 0) <= after < self._durable.get(name, 0):
+            rows = self._rows.items(f"{name}/", after=_row_name(name, after), limit=PAGE_BATCHES)
+            page.items = list(_items_behind(after, [batch async for _, batch in rows]))
+        if not page.items:
+            page.after = max(after, self._summary.dropped.get(name, 0))
+        page.is_last = has_ended and page.after + len(page.items) == self._summary.ends.get(name, 0)
+        return page
+
+    async def _scan(self, name: str, after: int) -> AsyncIterator[_Batch]:
+        async for _, batch in self._rows.items(f"{name}/", after=_row_name(name, after)):
+            yield batch
+
+
+def _row_name(output: str, number: int) -> str:
+    return f"{output}/{number:012}"
+
+
+def _items_behind(after: int, batches: Iterable[_Batch]) -> Iterator[Item]:
+    """Yield the items that follow a number without a gap, up to the size of a page."""
+    size = 0
+    for batch in batches:
+        if after + 1 in batch.numbers and size < PAGE_BYTES:
+            yield from batch.items[after + 1 - batch.first :]
+            after, size = batch.numbers[-1], size + sum(map(len, batch.items))
+
+
+def _release(reader: asyncio.Future[None]) -> None:
+    if not reader.done():
+        reader.set_result(None)

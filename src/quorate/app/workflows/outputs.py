@@ -1,0 +1,155 @@
+"""Outputs as programs see them: ``q.Output``, ``q.Retried``, and the reader. ``output_log.py`` stores the items."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar, final, overload
+
+import msgspec
+
+from quorate.app.model.context import current
+from quorate.app.model.methods import Method, read
+from quorate.app.values.codec import Codec
+from quorate.app.workflows.output_log import ITEM_BYTES_MAX, ITEMS_MAX, TOO_MANY, OutputPage
+from quorate.app.workflows.program import Program, StepContext
+from quorate.app.workflows.replay import Replay, RunContext
+from quorate.errors import (
+    Compacted,
+    ConfigError,
+    Indeterminate,
+    InvalidArgument,
+    Moved,
+    NoSuchRun,
+    Overloaded,
+    Unreachable,
+)
+
+__all__ = ["Output", "Retried", "page_method", "read_events"]
+
+T = TypeVar("T")
+
+POLL_SECONDS: Final = 30.0
+"""How long one request waits for the next item."""
+PAUSE_SECONDS: Final = 0.05
+OUTAGE_SECONDS: Final = 60.0
+"""How long a reader waits for a run that no worker serves."""
+
+
+@final
+class Retried(msgspec.Struct, frozen=True):
+    """An item of an output which says that the earlier items with these ``numbers`` are void.
+
+    Their step is attempted again, or a repair has forgotten it.
+    """
+
+    numbers: tuple[int, ...]
+
+
+@final
+@dataclass(init=False, eq=False)
+class Output(Generic[T]):
+    """A numbered, stored stream of a run, with items of a ``type``: ``progress = q.Output(Event)`` in its class."""
+
+    name: str
+
+    @overload
+    def __init__(self, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: Output[Any], type: Any) -> None: ...
+    def __init__(self, type: Any) -> None:
+        self.name = ""
+        self.type = type
+
+    def __set_name__(self, owner: object, name: str) -> None:
+        self.name = self.name or name
+
+    def emit(self, item: T) -> Coroutine[Any, Any, None]:
+        """Add an ``item``, from ``run`` or from a step. It is stored in the background, before the next outcome.
+
+        An item of another type or of more than 64 KiB makes the run stuck. Raises ConfigError outside of a run.
+        """
+        context = current.get()
+        if isinstance(context, RunContext):
+            return self._emit_from_run(context.replay, item, context.replay.line())
+        if not isinstance(context, StepContext):
+            raise ConfigError(f"{self.name}.emit() works only inside run() or a step of a workflow")
+        try:
+            data = self._encode(context.program, item)
+        except InvalidArgument as error:
+            context.mistake = str(error), context.program.line_at(sys._getframe())
+            raise
+        return context.emit(self.name, data)
+
+    async def _emit_from_run(self, replay: Replay, item: T, line: str) -> None:
+        try:
+            data = self._encode(replay.program, item)
+            if len(replay.emitted) > ITEMS_MAX:
+                raise InvalidArgument(TOO_MANY)
+        except InvalidArgument as error:
+            replay.refuse(str(error), line)
+        if replay.fault is not None:
+            await replay.loop.create_future()
+        if not replay.is_unloaded:
+            position, number = replay.last_emit
+            replay.last_emit = replay.position, number + 1 if position == replay.position else 1
+            replay.emitted.append((replay.last_emit, self.name, data, line))
+
+    def _encode(self, program: Program, item: T) -> bytes:
+        if self.name not in program.outputs:
+            raise InvalidArgument(f"{self.name!r} is not an output of {program.name}: declare it in the class")
+        data = program.encode(item, program.outputs[self.name], f"an item of the output {self.name}")
+        if len(data) > ITEM_BYTES_MAX:
+            raise InvalidArgument(
+                f"an item of the output {self.name} has {len(data):,} bytes, and at most {ITEM_BYTES_MAX:,} fit: "
+                "split it, or store the data elsewhere and emit a reference to it"
+            )
+        return data
+
+
+@functools.cache
+def page_method(workflow: str) -> Method:
+    """Return the stream ``events`` as a read. Its only value is the reply, and it is retried like a read."""
+
+    async def page(output: str, after: int | None, seconds: float) -> OutputPage:
+        raise NotImplementedError
+
+    return Method(workflow, "events", read(page), Codec())
+
+
+async def read_events(
+    shown: str, ask: Callable[[int | None, float], Awaitable[OutputPage]], after: int | None,
+    decode: Callable[[bytes], T],
+) -> AsyncIterator[tuple[int, T | Retried]]:  # fmt: skip
+    """Yield the items behind a number. ``ask`` returns the page behind a number, and may wait some seconds for one."""
+    started, failing_since = None, None
+    while True:
+        context = current.get()
+        deadline = None if context is None else context.deadline
+        try:
+            page = await ask(after, POLL_SECONDS)
+        except (Indeterminate, Moved, Overloaded, Unreachable):
+            now = time.monotonic()
+            failing_since = failing_since or now
+            if now > failing_since + OUTAGE_SECONDS or (deadline is not None and now > deadline):
+                raise
+            await asyncio.sleep(PAUSE_SECONDS)
+            continue
+        if started not in (None, page.started):
+            raise NoSuchRun(f"{shown} was erased, and a new run has its id: read the new run from its beginning")
+        if after is not None and after < page.after:
+            raise Compacted(
+                f"{shown} has restarted, which has dropped its items up to number {page.after}: read on with "
+                f"after={page.after}",
+                first_available=page.after + 1,
+            )
+        started, failing_since, after = page.started, None, page.after
+        for data in page.items:
+            after += 1
+            yield after, Retried(data) if isinstance(data, tuple) else decode(data)
+        if page.is_last:
+            return
