@@ -90,12 +90,12 @@ async def test_outcome_before_a_bug_is_stored(world):
 
 @in_world
 async def test_outcome_is_stored_if_the_key_is_deactivated_just_before_the_end(world, monkeypatch):
-    def deactivate_first(self, function):
+    def deactivate_first(self):
         monkeypatch.undo()
         world.rig.running.host._deactivate(self._activation, "idle")
-        return self._in_turn(function)
+        return self._commit()
 
-    monkeypatch.setattr(Driver, "_in_turn", deactivate_first)
+    monkeypatch.setattr(Driver, "_commit", deactivate_first)
     run = await world.run(lambda self, input: self.do("only"))
     await world.rig.clock.advance(60)
     assert (await run.result(timeout=PATIENCE), world.log) == ("ONLY", ["only"])

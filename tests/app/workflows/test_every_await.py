@@ -106,12 +106,10 @@ def test_promises_hold_with_every_fault_at_every_await(seed):
     asyncio.run(main())
 
 
-async def see_before_commit(driver):
-    attempt = driver._steps.finished.pop(0)
-    key, entry = attempt.key, driver._number(attempt.entry)
-    write = asyncio.ensure_future(driver._stored.journal.put(key, entry))
-    write.add_done_callback(lambda _: write.cancelled() or write.exception())
-    return key, entry
+def see_before_commit(driver):
+    driver._storing = driver._add_attempt(changes := driver._stored.state.edit())
+    driver._stored.submit(changes)
+    return driver._follow_stored()
 
 
 async def skip_nothing(attempt, error):

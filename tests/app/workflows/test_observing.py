@@ -29,7 +29,7 @@ async def test_operator_reads_and_changes_runs_without_the_code(world, monkeypat
         self.on_failure(self.do, "undo")
         raise KeyError("sku")
 
-    monkeypatch.setattr(component, "PAGE_ENTRIES", 2)
+    monkeypatch.setattr(component, "PAGE_BYTES", 1200)
     world.failures["a"] = 1
     await world.run(script, input=[1])
     stuck = await world.run(broken, "stuck")

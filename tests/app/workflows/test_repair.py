@@ -286,7 +286,7 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
 
     async def commit_later(self):
         await world.gates["commit"].wait()
-        await driver.Driver._commit(self)
+        await driver.Driver._commit_in_turn(self)
 
     results = {2: "repaired"}
     run = await world.run(script)

@@ -62,7 +62,7 @@ async def test_id_has_one_run_until_its_retention_has_passed(world):
 
 
 @in_world
-async def test_step_costs_one_commit_of_one_entry(world):
+async def test_step_costs_one_commit_of_the_head_or_later_of_one_entry(world):
     async def script(self, count):
         for _ in range(count):
             await self.do("a")
@@ -71,9 +71,11 @@ async def test_step_costs_one_commit_of_one_entry(world):
     store = world.rig.running.store
     commits, commit = [], store.commit
     store.commit = lambda one: commits.append(one) or commit(one)
-    await world.run(script, "second", 50)
-    assert len(commits) == 51  # the last step shares that of the end
-    assert {(one.head, len(one.entries)) for one in commits[1:-1]} == {(None, 1)}
+    await world.run(script, "second", 150)
+    assert len(commits) == 151  # the last step shares that of the end
+    assert {(one.head is None, len(one.entries)) for one in commits[1:20]} == {(False, 0)}
+    assert {(one.head, len(one.entries)) for one in commits[100:-1]} == {(None, 1)}
+    assert max(len(one.head or b"") for one in commits) < 2500
 
 
 @in_world
@@ -117,6 +119,7 @@ async def test_move_lets_a_running_step_finish(world, monkeypatch):
     run = await world.start(script)
     await world.gates["gate"].reached()
     old = world.rig.workers.pop()
+    old.engine.waits_for_attempts = False  # so that only the deactivation waits
     (activation,) = old.host.activations()
     stopping = asyncio.ensure_future(old.__aexit__(None, None, None))
     await until(lambda: activation.ending is not None)
@@ -291,7 +294,8 @@ async def test_app_without_workflows_has_no_engine():
 
 
 @in_world(workers=2)
-async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world):
+async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world, monkeypatch):
+    monkeypatch.setattr("quorate.app.workflows.short_journal.BYTES_MAX", 0)
     runs = [await world.start(lambda self, input: self.do("gate"), f"run {number}") for number in range(120)]
     await world.gates["gate"].reached(120)
     dying, heir = world.rig.workers

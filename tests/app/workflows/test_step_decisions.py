@@ -107,7 +107,7 @@ def test_step_may_have_a_name_that_the_handle_has_gained():
 
 @in_world
 async def test_unknown_method_of_a_run_lists_only_the_public_ones(world):
-    with pytest.raises(AttributeError, match=r"'do': use start, signal, cancel, resume, status or result$"):
+    with pytest.raises(AttributeError, match=r"'do': use start, execute, signal, .*, status, events or result$"):
         world.Flow.at("run").do  # noqa: B018
 
 

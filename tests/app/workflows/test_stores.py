@@ -30,7 +30,8 @@ async def interrupt(world, client, store, monkeypatch):
     """Stop a worker during a step, with a signal that the run has not read."""
     monkeypatch.setattr("quorate.app.workflows.driver.FINISH_SECONDS", 0.0)
     world.scripts["child"] = lambda self, input: self.go.wait()
-    async with world.app.run(client, store=store):
+    async with world.app.run(client, store=store) as worker:
+        worker.engine.waits_for_attempts = False
         await world.start(functools.partial(checkout, world))
         await world.gates["gate"].reached()
         await world.Flow.at("run", timeout=PATIENCE).signal(world.Flow.paid, Payment("p"))

@@ -199,7 +199,7 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
         if owned.closing:
             raise Moved(f"the slot of {owned.definition.name} is moving; try again")
         with contextlib.closing(owned.open(key)) as state:
-            if hasattr(owned.definition.cls, "__quorate_program__") and await is_open_run(state):
+            if owned.definition.is_workflow and await is_open_run(state):
                 raise Rejected(  # its parents would wait forever
                     f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
                     "`quorate app runs` first"

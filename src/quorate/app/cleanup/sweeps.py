@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Hashable
-from typing import Final, final
+from typing import Final, cast, final
 from urllib.parse import unquote
 
 from quorate.app.cleanup.compaction import ANY_MAP, compact
@@ -53,7 +53,7 @@ class Sweeps(WorkKind):
     async def attempt(self, item: WorkItem) -> Verdict:
         """See :class:`WorkKind`."""
         with contextlib.closing(item.owned.open(item.key)) as state:
-            due = await _sweep(state, item.entry_kind, item.name)
+            due = await _sweep(state, cast(Kind, item.entry_kind), item.name)
             if due is None and state.latest.incarnation and not state.latest.value:  # it may have been the last row
                 await compact(state)
             return Done(due=due)

@@ -19,6 +19,8 @@
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster
 
+``runs.pxi`` has the parts of a workflow's run that each of its steps passes through.
+
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
 ``abstract``, and ``_core.pyi`` has its signature. Calls such as ``BaseStateView.edit(self)`` name the class because
@@ -103,3 +105,4 @@ include "state/outbox.pxi"
 include "worker/tasks.pxi"
 include "worker/turns.pxi"
 include "worker/dispatching.pxi"
+include "runs.pxi"

@@ -57,7 +57,7 @@ cdef extern from *:
         cdef object has_sweep "slots[HEAD[3]]", has_bundle "slots[HEAD[4]]", spilled_until "slots[HEAD[5]]"
         cdef object generations "slots[HEAD[6]]", sent "slots[HEAD[7]]", unsent "slots[HEAD[8]]"
         cdef object incarnation "slots[HEAD[9]]", is_erasing "slots[HEAD[10]]", series "slots[HEAD[11]]"
-        cdef object written_by "slots[HEAD[12]]", indexed "slots[HEAD[13]]"
+        cdef object written_by "slots[HEAD[12]]", indexed "slots[HEAD[13]]", journal "slots[HEAD[14]]"
 
     ctypedef class quorate.app.core.records.messages.Receipt [object ReceiptRecord, check_size ignore]:
         cdef object sequence "slots[RECEIPT[0]]", is_skipped "slots[RECEIPT[1]]", epoch "slots[RECEIPT[2]]"

@@ -22,7 +22,7 @@ from quorate.app.model.retry import backoff
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
 from quorate.app.state.key import KeyState
-from quorate.app.state.runs import RUNNING
+from quorate.app.state.runs import NEXT_OWNER
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.problems import describe_error
@@ -55,7 +55,6 @@ class Reminders(WorkKind):
 
     entry_kinds = ("reminder",)
     is_replaced = True
-    for_next_owner = RUNNING
 
     def __init__(self, host: Host, poison: PoisonDetector) -> None:
         self._host = host
@@ -93,7 +92,8 @@ class Reminders(WorkKind):
                 ):
                     verdict = stop
                     return
-                call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
+                if entry.due != NEXT_OWNER:
+                    call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
                 state.reminding = name
                 await call.around(lambda: resolve(component.on_reminder(name.decode())))
                 if state.reminding == name:

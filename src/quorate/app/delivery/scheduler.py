@@ -7,17 +7,19 @@ slot again.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import math
 from collections.abc import Iterable
 from typing import Final, Protocol, TypeAlias, final
 
-from quorate.app.delivery.work import ItemId, WorkItem, WorkKind
+from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
-from quorate.app.state.store import Address, Entry, Kind
+from quorate.app.state.runs import ENDED_RUNS, ERASURE, is_for_next_owner
+from quorate.app.state.store import Address, Entry
 
 __all__ = ["Scheduler", "retry_pause"]
 
@@ -30,6 +32,8 @@ EARLY_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 """The pause after a first failure. It doubles with each further one."""
 RETRY_SECONDS_MAX: Final = 60.0
+SLOTS_AT_ONCE: Final = 16
+"""How many slots of one component are read at a time, so that a takeover does not wait for each in turn."""
 PASS_ENTRIES: Final = 200
 """How many entries are read in one pass of the event loop."""
 
@@ -62,7 +66,7 @@ class Scheduler:
         self._environment = environment
         self._clock = environment.runtime.clock
         self._dispatcher = dispatcher
-        self.kinds: Final[dict[Kind, WorkKind]] = {}
+        self.kinds: Final[dict[EntryKind, WorkKind]] = {}
         self._scheduled: TimerHeap[WorkItem] = TimerHeap(self._clock, self._on_due)
         self._unread: TimerHeap[tuple[OwnedSlot, Part]] = TimerHeap(self._clock, lambda part, at: self.read(*part, at))
         self._reading: dict[str, dict[OwnedSlot, dict[Part, float]]] = {}
@@ -95,7 +99,7 @@ class Scheduler:
 
     # Items
 
-    def find(self, owned: OwnedSlot, key: bytes, entry_kind: Kind, name: bytes) -> WorkItem:
+    def find(self, owned: OwnedSlot, key: bytes, entry_kind: EntryKind, name: bytes) -> WorkItem:
         """Return the item of an entry. The caller must schedule it, or pass it to the dispatcher."""
         kind = self.kinds[entry_kind]
         id = (owned, key, entry_kind, name[: kind.name_bytes])
@@ -108,13 +112,17 @@ class Scheduler:
             kind = self.kinds.get(entry.kind)
             if kind is None:
                 continue
+            if entry.name[:1] == ERASURE and entry.kind == "reminder" and owned.definition.is_workflow:
+                if entry.due is not None and not (item := self.find(owned, b"", ENDED_RUNS, b"")).is_pausing:
+                    self.schedule(item, entry.due)
+                continue
             if is_certain and kind.is_replaced:
                 if (old := self.items.get((owned, key, entry.kind, entry.name))) is not None:
                     old.failures = 0
                     self.reschedule(old, None)
                 if not self._environment.problems.is_empty:  # making the label takes time
                     self._environment.problems.remove(owned, key, kind.label(entry.name, None))
-                if entry.name == kind.for_next_owner:
+                if is_for_next_owner(entry.name, entry.due):
                     continue
             if entry.due is None or (item := self.find(owned, key, entry.kind, entry.name)) is previous:
                 continue
@@ -178,21 +186,28 @@ class Scheduler:
         parts[part] = min(parts.get(part, since), since)
 
     async def _read_slots(self, component: str) -> None:
-        slots = self._reading[component]
+        slots, at_once = self._reading[component], SLOTS_AT_ONCE
         while slots:
-            owned = next(iter(slots))
-            parts = slots.pop(owned)
-            try:
-                if not owned.closing:
-                    await self._read_slot(owned, parts)
-            except Exception as error:
-                if not owned.closing:
-                    _log.warning("cannot read the reminders and messages of %s: %s", component, error)
-                    for part, since in parts.items():
-                        self.read(owned, part, since)
-                    await asyncio.sleep(RETRY_SECONDS)
+            group = {owned: slots.pop(owned) for owned in list(itertools.islice(slots, at_once))}
+            errors = await asyncio.gather(*itertools.starmap(self._read_or_keep, group.items()))
+            at_once = 1 if any(errors) else SLOTS_AT_ONCE
+            if error := next(filter(None, errors), None):
+                _log.warning("cannot read the reminders and messages of %s: %s", component, error)
+                await asyncio.sleep(RETRY_SECONDS)
         del self._reading[component]
         self._dispatcher.wake()  # it may have room for items that it has dropped
+
+    async def _read_or_keep(self, owned: OwnedSlot, parts: dict[Part, float]) -> Exception | None:
+        """Read parts of a slot. If that fails, let them wait for the reader again, and return the error."""
+        try:
+            if not owned.closing:
+                await self._read_slot(owned, parts)
+        except Exception as error:
+            if not owned.closing:
+                for part, since in parts.items():
+                    self.read(owned, part, since)
+                return error
+        return None
 
     async def _read_slot(self, owned: OwnedSlot, parts: dict[Part, float]) -> None:
         await owned.state.take()
@@ -202,11 +217,13 @@ class Scheduler:
             if owned.closing:
                 return
             kind = self.kinds[entry.kind]
-            id = (entry.key, entry.kind, entry.name[: kind.name_bytes])
+            id: tuple[bytes, EntryKind, bytes] = (entry.key, entry.kind, entry.name[: kind.name_bytes])
+            if entry.name[:1] == ERASURE and entry.kind == "reminder" and owned.definition.is_workflow:
+                kind, id = self.kinds[ENDED_RUNS], (b"", ENDED_RUNS, b"")
             if entry.due > until:
                 self._unread.add((owned, None), entry.due - EARLY_SECONDS)
             elif (
-                id == previous
+                (id == previous and id[1] != ENDED_RUNS)  # those may come in any order
                 or not (entry.due >= later or kind in parts)
                 or (item := self.find(owned, *id)).is_pausing
             ):

@@ -30,11 +30,12 @@ from quorate.app.state.store import Address, Entry, Kind
 from quorate.errors import QuorateError
 
 __all__ = [
-    "ROUTING", "Absent", "Done", "Failed", "ItemId", "Later", "Prevented", "Queue", "QueueId", "Routed", "Verdict",
-    "WorkItem", "WorkKind",
+    "ROUTING", "Absent", "Done", "EntryKind", "Failed", "ItemId", "Later", "Prevented", "Queue", "QueueId", "Routed",
+    "Verdict", "WorkItem", "WorkKind",
 ]  # fmt: skip
 
-ItemId: TypeAlias = tuple[OwnedSlot, bytes, Kind, bytes]
+EntryKind: TypeAlias = Kind | Literal["ended runs"]
+ItemId: TypeAlias = tuple[OwnedSlot, bytes, EntryKind, bytes]
 """The slot, the key, and the kind and the name of the entry."""
 QueueId: TypeAlias = tuple[QueuePolicy, str, Hashable]
 """A policy, the component whose budget is used, and the receiver."""
@@ -46,7 +47,7 @@ ROUTING: Final = QueuePolicy(16, 16, is_routing=True)
 
 @final
 class WorkItem:
-    """A reminder, a sweep, or all messages of one pair."""
+    """A reminder, a sweep, all messages of one pair, or all ended runs of a slot."""
 
     __slots__ = (
         "due", "entry_kind", "failures", "is_due_again", "is_held", "is_urgent", "key", "kind", "name", "owned",
@@ -84,13 +85,11 @@ class WorkItem:
 class WorkKind(abc.ABC):
     """How the entries of some kinds are queued and attempted. :meth:`Scheduler.register` adds one to a worker."""
 
-    entry_kinds: tuple[Kind, ...]
+    entry_kinds: tuple[EntryKind, ...]
     name_bytes: int | None = None
     """Entries whose names share this many bytes are one item."""
     is_replaced = False
     """Whether a write of an entry replaces its item, with the due time and the failures."""
-    for_next_owner: bytes | None = None
-    """The name of an entry that is handled only if it is read with its slot."""
 
     def receiver_of(self, entry: Entry) -> Address | None:
         """Return the receiver of an entry, if that is another key."""

@@ -19,7 +19,7 @@ from quorate.app.core.records.slots import Slot
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.clock import Clock
 from quorate.app.placement.table import Table
-from quorate.app.state.runs import RUNNING
+from quorate.app.state.runs import is_for_next_owner
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Listed, Row, StateStore
 from quorate.app.transport.waiting import wait_for
@@ -70,7 +70,8 @@ class BacklogCounter:
             now = self._clock.now()
             for row in rows:
                 age = now - time_of(row)
-                if kind != "reminder" or (age >= 0 and row.name != RUNNING):  # the clock of a sender may be ahead
+                # The clock of a sender may be ahead.
+                if kind != "reminder" or (age >= 0 and not is_for_next_owner(row.name, row.due)):
                     pile.count, pile.age = pile.count + 1, max(pile.age, age)
             sizes = [len(row.key) + len(row.value or b"") + 1 for row in rows]
             read, size = read + len(rows), size + sum(sizes)
@@ -115,7 +116,7 @@ class BacklogCounter:
             now = self._clock.now()
             async for entry in self._store.due((component, slot), now):
                 if entry.due <= now:
-                    if entry.kind == "reminder" and entry.name != RUNNING:
+                    if entry.kind == "reminder" and not is_for_next_owner(entry.name, entry.due):
                         pile.count, pile.age = pile.count + 1, max(pile.age, now - entry.due)
                     read += 1
                     if read >= ROWS_MAX:

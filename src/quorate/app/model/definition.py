@@ -97,6 +97,7 @@ class Definition(BaseDefinition):
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self.is_daemon: Final = declaration.kind.startswith("daemon")
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
+        self.is_workflow: Final = hasattr(cls, "__quorate_program__")
         self.key_scopes: dict[str, Callable[..., str]] = {}
         """By method, a function of a call's arguments that returns the scope of its ``idempotency_key``."""
         self._methods: dict[str, Method] | None = None

@@ -48,7 +48,7 @@ from quorate.app.values.tuples import ignoring_removed_fields, without_removed_f
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream"]
+__all__ = ["Kind", "Method", "call", "cast", "digest_of_scalars", "get_mark", "read", "starts_run", "stream"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -178,6 +178,11 @@ def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
     return function
 
 
+def digest_of_scalars(arguments: Sequence[Any]) -> bytes:
+    """Return the digest of a step's arguments if they are scalars, and none has a default."""
+    return blake2b(msgspec.msgpack.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
+
+
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
     mark: Mark | None = getattr(function, _MARK, None)
@@ -217,7 +222,7 @@ class Method(BaseMethod):
         mark = get_mark(function)
         assert mark is not None, "only marked functions are methods"
         self.component = component
-        self.name = name
+        self.name = "start" if hasattr(function, _STARTS_RUN) else name  # middleware sees one way to start a run
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = mark
         self.encode: Final = codec.encode
         self.codec: Final = codec
@@ -378,10 +383,14 @@ class Method(BaseMethod):
         """Return a digest of arguments that can be encoded."""
         return self.codec.digest(self._bind(arguments, named))
 
+    def has_only_scalars(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bool:
+        """Return whether :func:`digest_of_scalars` gives the digest of a step's arguments."""
+        return not (self._defaults or named) and SCALARS.issuperset(map(type, arguments))
+
     def step_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
-        if not (self._defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
-            return blake2b(self.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
+        if self.has_only_scalars(arguments, named):  # fast path, same digest
+            return digest_of_scalars(arguments)
         return self._step_digest(self._bind(arguments, named), models.is_generated)
 
     def _step_digest(self, values: Sequence[Any], omit: models.Omit, lacks: models.Omit | None = None) -> bytes:

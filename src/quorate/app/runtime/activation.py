@@ -48,10 +48,10 @@ NAME_MAX: Final = 100
 
 @final
 class Activation(Mailbox):
-    """An active key. ``on_failure`` is called if the key needs a new instance."""
+    """An active key. ``deactivate`` is called with a reason if it wants to end."""
 
     __slots__ = (
-        "__weakref__", "_needs_hook", "_on_failure", "_timers", "activating", "ending", "key", "owned",
+        "__weakref__", "_deactivate_for", "_needs_hook", "_timers", "activating", "ending", "key", "owned",
     )  # fmt: skip
 
     def __init__(
@@ -60,7 +60,7 @@ class Activation(Mailbox):
         owned: OwnedSlot,
         key: bytes,
         component: Component[Any],
-        on_failure: Callable[[Activation], None],
+        deactivate: Callable[[Activation, str], None],
     ) -> None:
         state = StateView(owned.state.open(key, owned.describe(key)), owned.definition)
         Mailbox.__init__(self, environment, component, state)
@@ -69,7 +69,7 @@ class Activation(Mailbox):
         self.owned = owned
         self.key = key
         self.ending: asyncio.Future[None] | None = None
-        self._on_failure = on_failure
+        self._deactivate_for = deactivate
         self.activating: asyncio.Task[None] | None = None
         self._needs_hook = False
         self._timers: tuple[Timer, ...] = ()
@@ -138,7 +138,12 @@ class Activation(Mailbox):
     def fail(self) -> None:
         """Have the instance replaced."""
         if self.ending is None:
-            self._on_failure(self)
+            self._deactivate_for(self, "failed")
+
+    def end_if_idle(self) -> None:
+        """Deactivate the key now unless it is busy, because it is not expected to be used again."""
+        if self.ending is None and not self.is_busy:
+            self._deactivate_for(self, "idle")
 
     # Running
 

@@ -126,7 +126,7 @@ class Host(BaseHost):
             for name, one in definitions.items()
         }
         """When each active key may have become idle. The garbage collector skips timers that hold only a key."""
-        self._on_activation_failed: Final = functools.partial(self._deactivate, reason="failed")
+        self._end_activation: Final = self._deactivate  # one object for all activations
 
     # Calls
 
@@ -301,7 +301,7 @@ class Host(BaseHost):
                 f"{name}: the key {key!r} cannot be decoded: {error}; the caller declares another key type"
             ) from None
         self._provide(definition, component)
-        activation = Activation(self.environment, owned, key, component, self._on_activation_failed)
+        activation = Activation(self.environment, owned, key, component, self._end_activation)
         activation.begin(self._activation_limits[name], self._ending.get((owned.slot_id, key)))
         owned.activations[key] = activation
         self.active[name] += 1

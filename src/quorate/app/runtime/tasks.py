@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from operator import attrgetter
 from typing import Any, Final, final
 
-from quorate.app.core._core import Starter
+from quorate.app.core._core import Starter, start_eagerly
 from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.core.variables import current_headers
 from quorate.app.model.context import current
@@ -94,6 +94,17 @@ class Tasks:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+    def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        """Like :meth:`start`, but take the first step now, outside of any task. Returns None if it was the last."""
+        if (task := start_eagerly(self.starter, coroutine)) is not None:
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return task
+
+    def new_context(self) -> contextvars.Context:
+        """Return the context variables of a new task."""
+        return self._context.copy()
 
     def repeat(
         self, step: Callable[[], float | Awaitable[float]], *, after: float = 0.0, wake: asyncio.Event | None = None

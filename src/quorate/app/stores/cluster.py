@@ -30,6 +30,7 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
+from quorate.app.state.runs import ERASURE, erasure_name
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward
@@ -53,6 +54,7 @@ __all__ = ["ClusterRows", "ClusterStore"]
 
 PAGE_ROWS: Final = 1000
 FIRST_PAGE_ROWS: Final = 16
+DUE_PAGE_ROWS: Final = 128
 SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
@@ -183,21 +185,39 @@ class ClusterStore(BaseClusterStore):
         return matches[:limit]
 
     async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
-        """See :class:`StateStore`. The rows are not ordered by time, so this reads all timed entries of the slot."""
+        """See :class:`StateStore`. Only the rows of ended runs are in the order of time, so this reads all others."""
         later: Due | None = None
         for folder in ("reminders", "timed"):
-            async for row in self._rows(_slot_prefix(folder, slot_id).encode()):
-                try:
-                    entry = _decode_due(row)
-                except (ValueError, struct.error) as error:  # written by hand, or by a later version
-                    _log.warning("ignored the row %r, which cannot be read: %s", row.key, error)
-                    continue
+            async for entry in self._read_due(_slot_prefix(folder, slot_id).encode(), until):
                 if entry.due <= until:
                     yield entry
                 elif later is None or entry.due < later.due:
                     later = entry
         if later is not None:
             yield later
+
+    def due_erasures(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
+        """Yield the reminders of ended runs that are due by ``until``, and some later ones with the earliest."""
+        return self._read_due(_slot_prefix("reminders", slot_id).encode() + ERASURE, until)
+
+    async def _read_due(self, prefix: bytes, until: float) -> AsyncIterator[Due]:
+        start, limit, last_name = prefix, DUE_PAGE_ROWS, b""
+        while True:
+            rows = await self._range(start, prefix_end(prefix), limit)
+            for row in rows:
+                try:
+                    entry = _decode_due(row)
+                except (ValueError, struct.error) as error:  # written by hand, or by a later version
+                    _log.warning("ignored the row %r, which cannot be read: %s", row.key, error)
+                    continue
+                if last_name and entry.name != last_name:  # the rest are ended runs of later seconds
+                    return
+                if entry.due > until and entry.kind == "reminder" and entry.name == erasure_name(entry.due):
+                    last_name = entry.name
+                yield entry
+            if len(rows) < limit:
+                return
+            start, limit = rows[-1].key + b"\0", min(2 * limit, PAGE_ROWS)
 
     async def _range(self, start: bytes, end: bytes, limit: int) -> list[KeyValue]:
         return await self._client.range(start, end, limit=limit, timeout=self._timeout())
@@ -206,16 +226,6 @@ class ClusterStore(BaseClusterStore):
         if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
             return (await self._range(start, end, 0))[::-1][:limit]
         return await read_backward(self._range, start, end, limit)
-
-    async def _rows(self, prefix: bytes) -> AsyncIterator[KeyValue]:
-        start = prefix
-        while True:
-            rows = await self._range(start, prefix_end(prefix), PAGE_ROWS)
-            for row in rows:
-                yield row
-            if len(rows) < PAGE_ROWS:
-                return
-            start = rows[-1].key + b"\0"
 
     # Indexes
 

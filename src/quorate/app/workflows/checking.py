@@ -7,6 +7,7 @@ workers' own check in ``deployment.py`` all get their answers from :meth:`Checke
 from __future__ import annotations
 
 import asyncio
+import functools
 import sys
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
@@ -20,21 +21,20 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.store import Address, Entry, Kind
-from quorate.app.workflows.journal import INPUT, VERSION, Journal, JournalEntry, RunRecord
+from quorate.app.workflows.journal import INPUT, VERSION, Journal, RunRecord
 from quorate.app.workflows.program import Program
+from quorate.app.workflows.reading import JournalReader
 from quorate.app.workflows.replay import Fault, Replay, runtime_for_runs
 
 __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "read_head"]
 
 BATCH_RUNS: Final = 32
 """How many journals a check holds in memory."""
-PAGE_ENTRIES: Final = 256
 PASS_OUTCOMES: Final = 200
 """How many outcomes are replayed in one pass of the event loop."""
 READINGS_MAX: Final = 3
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
-_decode_entry: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
 class RunReader(Protocol):
@@ -75,14 +75,8 @@ async def _read_open_run(reader: RunReader, address: Address) -> Journal | None:
     head, record = await read_head(reader, address)
     if record is None or record.ended is not None:
         return None
-    start = prefix = b"journal/%d/" % head.generation("journal")
-    entries: dict[str, JournalEntry] = {}
-    while True:
-        page = await reader.scan(address, "item", start, prefix + b"\xff", PAGE_ENTRIES)
-        entries.update((row.name[len(prefix) :].decode(), _decode_entry(row.value or b"")) for row in page)
-        if len(page) < PAGE_ENTRIES:
-            return Journal(address.component, address.key.decode(), record, entries)
-        start = page[-1].name + b"\0"
+    entries = await JournalReader(functools.partial(reader.scan, address), head, record).read()
+    return Journal(address.component, address.key.decode(), record, entries)
 
 
 @final

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 
 import msgspec
@@ -22,14 +21,16 @@ from quorate.app.model.listing import Listing
 from quorate.app.model.methods import call, get_mark, read, starts_run, stream
 from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
+from quorate.app.workflows.answers import HeldAnswer
 from quorate.app.workflows.driver import Driver
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal import (
     CHILD,
     INPUT,
-    VERSION,
+    SCHEMA,
     Error,
     JournalEntry,
     Parent,
@@ -61,11 +62,10 @@ __all__ = ["JournalPage", "Runs", "define_workflow", "find_runs"]
 
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
-PAGE_ENTRIES: Final = 500
 PAGE_BYTES: Final = 1 << 20
 _INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items")
 """Middleware and observers do not see these."""
-_LATER_NAMES: Final = {"resume", "events", "__getattr__"}
+_LATER_NAMES: Final = {"resume", "events", "execute", "_execute", "__getattr__"}
 """Methods of the handle that Quorate 0.3 did not have, and that a step may therefore be named after."""
 
 
@@ -82,19 +82,21 @@ class JournalPage(msgspec.Struct):
     has_more: bool
 
 
-@contextlib.contextmanager
-def _refusing() -> Iterator[None]:
-    """Pass these errors to the caller unchanged, instead of as CallFailed."""
-    try:
-        yield
-    except (InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported) as error:
-        raise Refused(error) from None
+class _refusing:  # contextmanager() would cost each run several calls
+    """Passes these errors to the caller unchanged, instead of as CallFailed."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, (InvalidArgument, LimitExceeded, Overloaded, Rejected, Unsupported)):
+            raise Refused(error) from None
 
 
 class Runs(Component[str]):
     """The remote interface of one run. Each workflow has a subclass with a ``start`` for its input."""
 
-    schema = VERSION
+    schema = SCHEMA
     by_status = Index(RunRecord, lambda record: (record.status, record.started))
 
     engine: Engine
@@ -103,6 +105,7 @@ class Runs(Component[str]):
     _is_loaded = False
     _driver: Driver | None = None
     _waiters: set[asyncio.Future[None]] | None = None
+    _answers: list[HeldAnswer] | None = None
 
     async def _load(self) -> StoredRun:
         """Read the record once. An ``on_activate`` would keep each new run waiting for a task."""
@@ -143,15 +146,28 @@ class Runs(Component[str]):
 
     def _create_driver(self, *, was_waiting: bool = False) -> Driver:
         site = (self.engine, self.__quorate_program__, self._activation, self._stored)
-        return Driver(*site, self._on_driver_end, was_waiting=was_waiting or self._stored.record.is_waiting)
+        return Driver(*site, self, was_waiting=was_waiting or self._stored.record.is_waiting)
 
-    def _on_driver_end(self) -> None:
+    def on_driver_stop(self, driver: Driver | None) -> None:
+        """See :class:`Owner`."""
+        if self._driver is not driver:
+            return
         self._driver = None
         if self._stored.outputs is not None and self._stored.record.ended is not None:
             self._stored.outputs.wake_readers()
         for waiter in self._waiters or ():
             if not waiter.done() and self._stored.record.ended is not None:
                 waiter.set_result(None)
+
+    def on_driver_gone(self) -> None:
+        """See :class:`Owner`. A run whose outcome has reached its caller is rarely read again."""
+        if answers := self._answers:
+            outcome = self._stored.last_entry if self._stored.is_durable else None
+            self._answers = None
+            for answer in answers:
+                answer.send(outcome)
+            if outcome is not None:
+                self._activation.end_if_idle()
 
     async def _wake(self, **fields: Any) -> None:
         """Change the record, and notify the run's driver. A stuck run stays as it is."""
@@ -175,7 +191,9 @@ class Runs(Component[str]):
     # For programs
 
     async def _start(self, input: Any) -> None:
-        program, stored = self.__quorate_program__, await self._load()
+        program, stored, context = self.__quorate_program__, await self._load(), current.get()
+        if context is not None and context.call_id is not None:
+            self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
         with _refusing():
             if not stored.exists:
                 data = program.encode(input, program.input_type, "the input")
@@ -184,7 +202,7 @@ class Runs(Component[str]):
                 self._driver = self._create_driver()
                 self._driver.start(entry)
                 return
-            first = await stored.journal.get(INPUT)
+            first = await stored.entry(INPUT)
             is_first = first is not None and first.started == stored.record.started  # or the run has restarted
             difference = program.input_difference(input, stored.record, first.value if first and is_first else None)
             if difference is not None:
@@ -192,6 +210,14 @@ class Runs(Component[str]):
                 raise InvalidArgument(
                     f"{self._activation} was started with another input{where}: use a new id for a new run"
                 )
+
+    def _answer_at_end(self) -> None:
+        """Hold the answer of the running ``execute`` while the run has a driver. Middleware has to see ``result``."""
+        invocation = current.get()
+        if self._driver is not None and type(invocation) is Incoming and invocation.info is None:
+            answers = self._answers = self._answers or []
+            answers[:] = [answer for answer in answers if not answer.is_sent]
+            answers.append(HeldAnswer(invocation, self.engine.environment.deadlines))
 
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
@@ -293,9 +319,9 @@ class Runs(Component[str]):
         if not stored.exists or stored.record.incarnation != incarnation:
             return
         if stored.record.status == "failed":  # it may be resumed, and the child sends its outcome only once
-            await stored.journal.put(CHILD + step, outcome)
+            await stored.write(CHILD + step, outcome)
         elif stored.record.ended is None:
-            await stored.journal.put(CHILD + step, outcome)
+            await stored.write(CHILD + step, outcome)
             await self._wake()
             if self._driver is not None:
                 self._driver.add_child(step, outcome)
@@ -305,13 +331,19 @@ class Runs(Component[str]):
     @read
     async def entries(self, after: str | None) -> JournalPage:
         """Return a page of the journal."""
-        page, size = (
-            JournalPage(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False),
-            0,
-        )
-        async for name, entry in self._stored.journal.items(after=after, limit=PAGE_ENTRIES + 1):
-            size += len(entry.value) + len(entry.arguments) + len(entry.error.declared if entry.error else b"")
-            if page.entries and (size > PAGE_BYTES or len(page.entries) == PAGE_ENTRIES):
+        page = JournalPage(await self._record(), {}, dict(self._driver.open_entries()) if self._driver else {}, False)
+        reader = await self._stored.reader()
+        entries, size = {name: entry for name, entry in reader.in_head().items() if name > (after or "")}, 0
+        async for rows in reader.pages(after):
+            entries.update(rows)
+            size += sum(entry.size for entry in rows.values())
+            if rows and size > PAGE_BYTES:
+                last, page.has_more = max(rows), True
+                entries = {name: entry for name, entry in entries.items() if name <= last}
+                break
+        size = 0
+        for name, entry in sorted(entries.items()):
+            if (size := size + entry.size) > PAGE_BYTES and page.entries:
                 page.has_more = True
                 break
             page.entries[name] = entry
@@ -339,7 +371,7 @@ class Runs(Component[str]):
         if not (is_stopped or (from_step is not None and await self._would_be_stuck())):
             raise Refused(InvalidArgument(f"{shown} is not stuck and has not failed, so nothing was changed"))
         with _refusing():
-            position = find_position(shown, {key: entry async for key, entry in stored.journal.items()}, from_step)
+            position = find_position(shown, await (await stored.reader()).read(), from_step)
             await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
             if record.ended is not None and record.parents:
                 raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
@@ -365,7 +397,7 @@ class Runs(Component[str]):
         if self._driver is not None:
             self._driver.end()
         await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
-        self._on_driver_end()
+        self.on_driver_stop(self._driver)
 
 
 def _is_message() -> bool:
@@ -395,9 +427,15 @@ def define_workflow(
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)
 
-    start.__annotations__ = {"input": program.input_type, "return": None}
-    starts_run(start)
-    component = type(cls.__name__, (Runs,), {"start": call(idempotent=True)(start), "__quorate_program__": program})
+    async def execute(self: Runs, input: Any) -> None:
+        await self._start(input)
+        self._answer_at_end()
+
+    members: dict[str, Any] = {"__quorate_program__": program}
+    for method, result in (start, None), (execute, JournalEntry | None):
+        method.__annotations__ = {"input": program.input_type, "return": result}
+        members[method.__name__] = call(idempotent=True)(starts_run(method))
+    component = type(cls.__name__, (Runs,), members)
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )

@@ -16,38 +16,47 @@
 * stopped: it writes nothing more. Every state may lead here, as when a commit fails or the run ends.
 
 Only the driver assigns positions to outcomes, and nothing follows from an outcome before its commit. The outcome of a
-single step is a write of one entry. Anything else is a transaction in the key's turn, so it never overlaps a signal or
-a cancel. The code gets the outcome of its only open step early, so that its end can share that commit.
+single step is a write of one entry. Anything else is written in the key's turn, so it never overlaps a signal or a
+cancel. The code gets the outcome of its only open step early, so that its end can share that commit.
 
-A run that has work to do keeps the reminder ``RUNNING``, by which the next owner of its slot finds it.
+The driver has no task. Each state has an action, which goes on at once, waits for a commit or a wake-up, or returns
+work for a task. A run whose steps succeed one after the other needs only the first two.
+
+A run that has work to do keeps a reminder, by which the next owner of its slot finds it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, Literal, TypeAlias, final
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import Any, Final, Literal, Protocol, TypeAlias, final
 
+from quorate.app.core._core import Batch, Changes, end_turn, take_turn
+from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
-from quorate.app.state.runs import RUNNING
+from quorate.app.state.runs import RUNNING, TIMER
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import INPUT, STEPS_MAX, JournalEntry
 from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
 from quorate.app.workflows.program import Program
+from quorate.app.workflows.reading import JournalReader
 from quorate.app.workflows.repair import apply_repair
 from quorate.app.workflows.replay import Fault, Replay
-from quorate.app.workflows.stored import TIMER, StoredRun
+from quorate.app.workflows.stored import StoredRun
 from quorate.app.workflows.waits import Waits, entry_of
 from quorate.errors import Indeterminate, Moved, QuorateError
 
 __all__ = ["Driver"]
 
 State: TypeAlias = Literal["loading", "resuming", "running", "resting", "settling", "stopped"]
+Work: TypeAlias = Coroutine[Any, Any, None] | Literal["wait"] | None
+"""What an action returns: work for a task, "wait" if a commit or a wake-up advances the driver, or None to go on."""
 
 TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a transaction, which may have to read a whole journal."""
@@ -67,18 +76,27 @@ _LONG_JOURNAL: Final = (
 _log = logging.getLogger("quorate.app")
 
 
+class Owner(Protocol):
+    """The methods of :class:`Runs` that its driver calls."""
+
+    def on_driver_stop(self, driver: Driver) -> None:
+        """The driver writes nothing more. This may be repeated."""
+
+    def on_driver_gone(self) -> None:
+        """Its last commit has ended, and it no longer keeps the key active."""
+
+
 @final
 class Driver:
-    """One run while it is in memory. ``on_end`` is called when another driver may take its place."""
+    """One run while it is in memory. ``owner`` is told when another driver may take its place."""
 
-    task: asyncio.Task[None]
     replay: Replay
     _waits: Waits
     _steps: OpenSteps
     """These three exist while ``is_loaded``, and the steps also afterwards."""
 
     def __init__(
-        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, on_end: Callable[[], None],
+        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, owner: Owner,
         *, was_waiting: bool,
     ) -> None:  # fmt: skip
         self.state: State = "loading"
@@ -87,11 +105,17 @@ class Driver:
         self._program = program
         self._activation = activation
         self._stored = stored
-        self._on_end: Callable[[], None] | None = on_end
+        self._owner = owner
         self._was_waiting = was_waiting
         """Whether the run has rested since its last attempt began, so that none can have killed a worker."""
         self._position = self._loaded_at = 0
-        self._wakeup: asyncio.Future[None] | None = None
+        self._is_asleep = False
+        self._alarm: Alarm | None = None
+        self._next: Callable[[Driver], Work] | None = None
+        """The action that comes before that of the state."""
+        self._input: JournalEntry | None = None
+        self._storing: AnyAttempt | None = None
+        self._gone: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
         self._steps = self._create_steps()
 
@@ -100,8 +124,8 @@ class Driver:
     def start(self, input: JournalEntry | None = None) -> None:
         """Drive the run in the background, from ``input`` if the run is new, and otherwise from its journal."""
         self._engine.busy[self] = None
-        self._hold = self._activation.hold(self)
-        self.task = self._engine.environment.tasks.start(self._drive(input))
+        self._hold, self._input = self._activation.hold(self), input
+        self._engine.schedule(self)
 
     def poke(self) -> None:
         """Look for signals, outcomes of children, a cancel and due timers, once the running call has committed."""
@@ -122,7 +146,7 @@ class Driver:
         """Stop, because the running transaction ends the run."""
         self._steps.forget_remote()
         self.stop()
-        self._detach()
+        self._owner.on_driver_stop(self)
 
     def stop(self) -> None:
         """Interrupt all attempts, and write nothing more."""
@@ -161,9 +185,10 @@ class Driver:
     async def finish(self, deadline: float) -> None:
         """Give the attempts that stay a moment to finish. Then interrupt them, and let them remove their marks."""
         if self.state != "stopped":
-            await asyncio.wait([self.task], timeout=min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0)))
+            gone = self._gone = asyncio.Future()
+            await asyncio.wait([gone], timeout=min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0)))
             self._steps.stop()
-            await asyncio.wait([self.task], timeout=0.25)
+            await asyncio.wait([gone], timeout=0.25)
             self.stop()
 
     def _may_hand_over(self) -> bool:
@@ -176,113 +201,172 @@ class Driver:
         if self.state not in ("settling", "stopped"):
             self.state = state
 
-    async def _drive(self, input: JournalEntry | None) -> None:
-        self._program.extensions.resume(self._stored.record.headers)
-        outputs = self._stored.outputs
+    def advance(self) -> None:
+        """Take actions until one has to wait. No task may be running."""
+        if self._program.extensions.injectors:
+            self._program.extensions.resume(self._stored.record.headers)
         try:
-            if input is not None:
-                await self._stored.state.wait_until_durable()
-                self._begin(input)
-            while self.state != "stopped":
-                try:
-                    if outputs is not None and self.state in ("running", "resuming"):
-                        await outputs.take(self.replay)
-                    if self.state in _ACTIONS:
-                        await _ACTIONS[self.state](self)
-                except Moved:  # noqa: PERF203
-                    if self._activation.ending is None or self._stored.state.refusal is not None:
-                        raise
-                    self.close()  # a transaction has lost its turn to the deactivation, and changed nothing
+            while (action := self._next or _ACTIONS.get(self.state)) is not None:
+                self._next = None
+                if (work := action(self)) is not None:
+                    if not isinstance(work, str):
+                        self._engine.environment.tasks.start(self._do(work))
+                    return
+        except Exception as error:
+            self._fail(error)
+        self._leave()
+
+    async def _do(self, work: Coroutine[Any, Any, None]) -> None:
+        self._program.extensions.resume(self._stored.record.headers)
+        try:
+            await work
         except BaseException as error:
-            self._failure = error
-            if not isinstance(error, QuorateError):
-                raise
-        finally:
-            self._leave()
+            if isinstance(error, Moved) and self._activation.ending is not None and self._stored.state.refusal is None:
+                self._next = None
+                self.close()  # a transaction has lost its turn to the deactivation, and changed nothing
+            else:
+                self._fail(error)
+        self._engine.schedule(self)
 
-    async def _load(self) -> None:
-        if self._stored.record.is_repairing:
-            await self._repair()
-        else:
-            await self._in_turn(self.load)
+    def _fail(self, error: BaseException) -> None:
+        if not isinstance(error, (QuorateError, asyncio.CancelledError)):
+            _log.error("%s cannot go on, and will be loaded again", self._stored.state.key.shown, exc_info=error)
+        self._failure, self._next = error, None
+        self.stop()
 
-    async def _run(self) -> None:
-        replay, steps, waits, clock = self.replay, self._steps, self._waits, self._engine.clock
+    def _wait_for(self, batch: Batch, then: Callable[[Driver], Work] | None = None) -> Work:
+        self._next = then
+        batch.callbacks.append(self._on_commit)
+        return "wait"
+
+    def _on_commit(self, error: QuorateError | None) -> None:
+        if error is not None:
+            self._fail(error)
+        self._engine.schedule(self)
+
+    def _sleep(self, seconds: float = math.inf) -> Work:
+        self._is_asleep = True
+        if seconds < math.inf:
+            self._alarm = self._engine.clock.call_later(min(seconds, 86_400.0), self._wake)
+        return "wait"
+
+    def _wake(self) -> None:
+        if self._is_asleep:
+            self._is_asleep = False
+            if self._alarm is not None:
+                self._alarm.cancel()
+                self._alarm = None
+            self._engine.busy[self] = None
+            self._engine.schedule(self)
+
+    # Actions
+
+    def _load(self) -> Work:
+        if self._input is None:
+            return self._repair() if self._stored.record.is_repairing else self._in_turn(self.load)
+        if (state := self._stored.state).pending is not None:
+            return self._wait_for(state.pending)
+        if not self._stored.is_durable:
+            return state.wait_until_durable()
+        input, self._input = self._input, None
+        self._begin(input)
+        return None
+
+    def _resume(self) -> Work:
+        outputs = self._stored.outputs
+        return (None if outputs is None else outputs.take(self.replay)) or self._commit()
+
+    def _run(self) -> Work:
+        replay, steps, clock = self.replay, self._steps, self._engine.clock
+        if self._stored.outputs is not None and (storing := self._stored.outputs.take(replay)) is not None:
+            return storing
         if self._engine.replays_always and self._may_reload():
             self.state = "loading"
-            return
-        must_commit = replay.fault or replay.ending or replay.has_new_patches or self._is_cancel_due()
-        if not must_commit:
-            steps.launch(replay, clock)
+            return None
+        if replay.fault or replay.ending or replay.has_new_patches or self._is_cancel_due():
+            return self._commit()
+        steps.launch(replay, clock)
+        if replay.fault or self.state != "running":  # an attempt has ended at once, and badly
+            return None
         finished, has_waits = steps.finished, replay.waits or replay.new_waits
-        if must_commit or (has_waits and waits.has_event(clock.now())) or not steps.has_work:
-            await self._commit()
-        elif len(finished) == 1 and finished[0].entry.ended is not None:
+        if (has_waits and self._waits.has_event(clock.now())) or not steps.has_work:
+            return self._commit()
+        if len(finished) == 1 and finished[0].entry.ended is not None:
             is_first_try = isinstance(finished[0], Attempt) and not finished[0].is_inherited
             must_store = has_waits or self._engine.replays_always or self._program.outputs
             if is_first_try and len(replay.steps) == 1 and not must_store:
-                await self._go_ahead()
-            else:
-                self._deliver([await self._store_one()])
-        elif finished:
-            await self._commit()
-        elif has_waits or steps.paused:
-            await self._sleep(min(waits.next_time, steps.next_time) - clock.now())
-        else:
-            await self._sleep(math.inf)
+                return self._go_ahead()
+            return self._store_one()
+        if finished:
+            return self._commit()
+        if has_waits or steps.paused:
+            return self._sleep(min(self._waits.next_time, steps.next_time) - clock.now())
+        return self._sleep()
 
-    async def _go_ahead(self) -> None:
+    def _go_ahead(self) -> Work:
         """Deliver the only outcome, and then store it. If the code kills the worker, the next owner stores it first."""
         replay, stored, attempt = self.replay, self._stored, self._steps.finished[0]
+        if not stored.is_prepared:
+            return stored.prepare()
         attempt.entry.set_position(self._position + 1)
-        held = replay.held = []
+        replay.held = []
         replay.deliver(attempt.key, attempt.entry)
         ending = replay.ending
         if ending and not ending.is_restart and stored.can_end_with(attempt.entry.size + ending.size):
-            await self._commit()
-        else:
-            await self._store_one()
+            self._next = Driver._release_logs
+            return self._commit()
+        return self._store_one()
+
+    def _release_logs(self) -> Work:
         if not self._steps.finished:  # otherwise the commit has lost its turn, and the run settles
-            replay.held = None
-            for release in held:
+            held, self.replay.held = self.replay.held, None
+            for release in held or ():
                 release()
+        return None
 
-    async def _rest(self) -> None:
-        if self._position >= LINGER_STEPS and not self._engine.replays_always:
-            del self._engine.busy[self]
-            await self._sleep(LINGER_SECONDS)
+    def _rest(self) -> Work:
+        if self._position < LINGER_STEPS or self._engine.replays_always:
+            return self._stop_resting()
+        del self._engine.busy[self]
+        self._next = Driver._stop_resting
+        return self._sleep(LINGER_SECONDS)
+
+    def _stop_resting(self) -> Work:
         if self.state != "resting":
-            return
-        if (fault := self.unload()) is None:
-            self.state = "stopped"
-            self._detach()
-        else:
-            await self._in_turn(lambda: self._become_stuck(fault))
+            return None
+        if (fault := self.unload()) is not None:
+            return self._in_turn(lambda: self._become_stuck(fault))
+        self.state = "stopped"
+        return None
 
-    async def _settle(self) -> None:
+    def _settle(self) -> Work:
         steps = self._steps
         if steps.finished:
             entry = steps.finished[0].entry  # the code has not acted on the outcome before it, or has failed to
             entry.shares_commit = entry.ended is not None and not (self.is_loaded and self.steps == self._position)
-            await self._store_one()
-        elif self._activation.ending is not None and self._may_hand_over() and (tokens := steps.detach()):
-            await self._hand_over(tokens)
-        elif steps.running:
-            await self._sleep(math.inf)
-        else:
-            self.state = "stopped"
+            return self._store_one()
+        if self._activation.ending is not None and self._may_hand_over() and (tokens := steps.detach()):
+            return self._hand_over(tokens)
+        if steps.running:
+            return self._sleep()
+        self.state = "stopped"
+        return None
 
     def _leave(self) -> None:
         """End the driver. A run that has work left is found again by its reminders."""
         engine, activation, record = self._engine, self._activation, self._stored.record
         self.stop()
-        self._detach()
+        self._owner.on_driver_stop(self)
         self.unload()
         activation.release_hold(self._hold)
         engine.busy.pop(self, None)
         del self._hold, self._steps.site  # leaves no cycle
+        if self._gone is not None:
+            self._gone.set_result(None)
         is_at_rest = record.is_waiting or record.status != "running"
-        if activation.owned.closing or (is_at_rest and self._failure is None and self._stored.state.refusal is None):
+        is_settled = is_at_rest and self._failure is None and self._stored.state.refusal is None
+        self._owner.on_driver_gone()
+        if activation.owned.closing or is_settled:
             return
         for name in (RUNNING, TIMER):
             item = engine.dispatcher.scheduler.find(activation.owned, activation.key, "reminder", name)
@@ -290,23 +374,6 @@ class Driver:
                 engine.dispatcher.take(item)
             else:
                 engine.dispatcher.scheduler.schedule(item, engine.retry_time())
-
-    def _detach(self) -> None:
-        if self._on_end is not None:
-            self._on_end()
-            self._on_end = None
-
-    def _wake(self) -> None:
-        if self._wakeup is not None and not self._wakeup.done():
-            self._engine.busy[self] = None
-            self._wakeup.set_result(None)
-
-    async def _sleep(self, seconds: float) -> None:
-        self._wakeup = self._engine.environment.tasks.loop.create_future()
-        alarm = None if seconds == math.inf else self._engine.clock.call_later(min(seconds, 86_400.0), self._wake)
-        await self._wakeup
-        if alarm is not None:
-            alarm.cancel()
 
     # Loading
 
@@ -339,8 +406,8 @@ class Driver:
         self._enter("running")
         self.replay.begin(input)
 
-    async def _read(self) -> dict[str, JournalEntry]:
-        entries = {key: entry async for key, entry in self._stored.journal.items()}
+    async def _read(self, reader: JournalReader) -> dict[str, JournalEntry]:
+        entries = await reader.read()
         self._position = self._loaded_at = max(entry.position for entry in entries.values())
         return entries
 
@@ -348,11 +415,18 @@ class Driver:
         """Replay the journal. Must run in a turn of the key."""
         record, seen = self._stored.record, self.replay.position if self.is_loaded else -1
         async with self._engine.loading:
-            entries = await self._read()
-            self._reset()
-            for number, _ in enumerate(self.replay.replay(entries[INPUT], entries, seen=seen), 1):
-                if number % PASS_OUTCOMES == 0:
-                    await asyncio.sleep(0)
+            with contextlib.closing(await self._stored.reader(self._engine.budget)) as reader:
+                entries = await self._read(reader)
+                self._reset()
+                fetched = None
+                for number, key in enumerate(self.replay.replay(entries[INPUT], entries, seen=seen), 1):
+                    if key in reader.left_out:
+                        if fetched is not None:
+                            fetched.value = b""
+                        fetched = entries[key]
+                        fetched.value = await reader.value(key)
+                    elif number % PASS_OUTCOMES == 0:
+                        await asyncio.sleep(0)
         self._waits.restore(entries)
         is_inherited = record.epoch != self._activation.owned.epoch and not self._was_waiting
         self._steps.restore(entries, self.replay, is_inherited=is_inherited)
@@ -376,18 +450,17 @@ class Driver:
             where = mistake.line or self._stored.state.key.shown
             self._stored.state.definition.warn_once(f"{where}: {mistake.reason}")
 
-    async def _repair(self) -> None:
+    def _repair(self) -> Work:
         """End the attempts that go on elsewhere. When none is left, change the journal as the last repair says."""
-        steps = self._steps
-        if steps.finished:
-            await self._store_one()
-        elif steps.running:
-            await self._sleep(math.inf)
-        else:
-            async with self._engine.loading:
-                entries = await self._read()
-                if self.state == "loading" and not steps.collect(entries, cancel=True):
-                    await apply_repair(self._stored, entries, self._create_replay, self._in_turn)
+        if self._steps.finished:
+            return self._store_one()
+        return self._sleep() if self._steps.running else self._apply_repair()
+
+    async def _apply_repair(self) -> None:
+        async with self._engine.loading:
+            entries = await self._read(await self._stored.reader())
+            if self.state == "loading" and not self._steps.collect(entries, cancel=True):
+                await apply_repair(self._stored, entries, self._create_replay, self._in_turn)
 
     # Commits
 
@@ -397,11 +470,27 @@ class Driver:
             entry.set_position(self._position)
         return entry
 
-    async def _store_one(self) -> tuple[str, JournalEntry]:
+    def _add_attempt(self, changes: Changes) -> AnyAttempt:
         attempt = self._steps.finished.pop(0)
-        await self._stored.write(attempt.key, self._number(attempt.entry))
+        has_scalars = isinstance(attempt, Attempt) and attempt.step.has_scalars
+        self._stored.add(changes, attempt.key, self._number(attempt.entry), has_scalars=has_scalars)
+        return attempt
+
+    def _store_one(self) -> Work:
+        stored = self._stored
+        if not stored.is_prepared:
+            return stored.prepare()
+        self._storing = self._add_attempt(changes := stored.state.edit())
+        return self._wait_for(stored.submit(changes), Driver._follow_stored)
+
+    def _follow_stored(self) -> Work:
+        attempt, self._storing = self._storing, None
+        assert attempt is not None, "its commit has just ended"
         attempt.confirm()
-        return attempt.key, attempt.entry
+        if self.is_loaded and self.replay.held is not None:
+            return self._release_logs()
+        self._deliver([(attempt.key, attempt.entry)])
+        return None
 
     async def _hand_over(self, tokens: dict[str, JournalEntry]) -> None:
         try:
@@ -416,7 +505,7 @@ class Driver:
             if self.state == "running" and (self.replay.fault is None or self.replay.can_cancel_bug):
                 self.replay.deliver(key, entry)
 
-    def _in_turn(self, function: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+    def _in_turn(self, function: Callable[[], Awaitable[None]]) -> Coroutine[Any, Any, None]:
         """Run a function as a transaction of the key, and wait for its commit."""
 
         async def run() -> None:
@@ -426,7 +515,37 @@ class Driver:
 
         return self._activation.transact("run", TRANSACTION_SECONDS, run)
 
-    async def _commit(self) -> None:
+    def _commit(self) -> Work:
+        """Store what the code has come to. The usual end needs neither a task nor a transaction."""
+        replay, stored = self.replay, self._stored
+        ending, record = replay.ending, stored.record
+        if (
+            ending is None or ending.is_restart or ending.size > stored.value_max or not stored.is_prepared
+            or replay.fault or replay.has_new_patches or record.parents or record.cancel or record.has_ignored_cancel
+        ):  # fmt: skip
+            return self._commit_in_turn()
+        changes = stored.state.edit()
+        if not take_turn(self._activation):
+            return self._commit_in_turn()
+        try:
+            if self._steps.finished:
+                self._add_attempt(changes)  # by _go_ahead, so it has run here
+            stored.add_end(changes, ending.value, ending.error, self._position)
+            batch = stored.submit(changes)
+        except BaseException:
+            stored.state.mark_stale()  # the record has changed
+            end_turn(self._activation)
+            raise
+        self.end()
+        batch.callbacks.append(self._end_turn)
+        return self._wait_for(batch, self._next)
+
+    def _end_turn(self, error: QuorateError | None) -> None:
+        end_turn(self._activation)
+        if error is None:
+            self._engine.failing_since = None
+
+    async def _commit_in_turn(self) -> None:
         outcomes: list[tuple[str, JournalEntry]] = []
         attempts: list[AnyAttempt] = []
         await self._in_turn(lambda: self._transact(outcomes, attempts))
@@ -442,7 +561,7 @@ class Driver:
         return self._stored.record.cancel == "requested" and not self.replay.is_ending
 
     async def _transact(self, outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]) -> None:
-        """Store what the code has come to. The ``outcomes`` and ``attempts`` that this adds are in the commit."""
+        """Write the changes of a turn. The ``outcomes`` and ``attempts`` that this adds are in the commit."""
         replay, stored, ending = self.replay, self._stored, self.replay.ending
         if ending and ending.size > stored.value_max:
             reason = f"the result, error or new input has over {stored.value_max:,} bytes: store the data elsewhere"
@@ -463,8 +582,8 @@ class Driver:
             self._warn(_IGNORED_CANCEL if stored.record.has_ignored_cancel else None)
         else:
             if self._steps.finished:
-                attempts.append(last := self._steps.finished.pop())
-                await stored.write(last.key, self._number(last.entry))
+                await stored.prepare()
+                attempts.append(self._add_attempt(stored.state.edit()))
             if ending.error is None and (stored.record.cancel == "raised" or stored.record.has_ignored_cancel):
                 fields.update(reason=note.reason, line=note.line)
             await stored.end(ending.value, ending.error, steps=self._position, **fields)
@@ -486,17 +605,18 @@ class Driver:
     async def _store_outcomes(
         self, fields: dict[str, Any], outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]
     ) -> None:
-        """Write the next event, and as many finished attempts as fit."""
+        """Write the next events, and as many finished attempts as fit."""
         stored, steps, now, size = self._stored, self._steps, self._engine.clock.now(), 0
         if self._is_cancel_due():  # an event comes first, because another outcome may end its wait
             fields["cancel"] = "raised"
             outcomes.append(("cancel", self.replay.cancel_entry(now, cancels_tasks=stored.is_finalized)))
         else:
-            outcomes += await self._waits.take_event(now, fields)
+            outcomes += await self._waits.take_events(now, fields)
         for key, entry in outcomes:
             await stored.write(key, self._number(entry))
-            size = entry.size
-        while steps.finished and len(attempts) < stored.entries_max:
+            size += entry.size
+        room = stored.entries_max - len(outcomes[1:])
+        while steps.finished and len(attempts) < room:
             attempt = steps.finished[0]
             if size and size + attempt.entry.size > stored.value_max:
                 break
@@ -531,9 +651,9 @@ class Driver:
         self._enter("resting" if is_waiting else "running")
 
 
-_ACTIONS: Final[dict[State, Callable[[Driver], Awaitable[None]]]] = {
+_ACTIONS: Final[dict[State, Callable[[Driver], Work]]] = {
     "loading": Driver._load,
-    "resuming": Driver._commit,
+    "resuming": Driver._resume,
     "running": Driver._run,
     "resting": Driver._rest,
     "settling": Driver._settle,

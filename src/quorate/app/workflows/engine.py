@@ -20,7 +20,9 @@ from quorate.app.runtime.host import Host
 from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
 from quorate.app.workflows.journal import AttemptToken
 from quorate.app.workflows.program import Program
+from quorate.app.workflows.reading import Budget
 from quorate.app.workflows.replay import Step, runtime_for_runs
+from quorate.app.workflows.retention import Retention
 
 __all__ = ["Engine", "programs_of"]
 
@@ -30,7 +32,9 @@ FINISH_POLL_SECONDS: Final = 0.02
 
 
 class BusyRun(Protocol):
-    """The part of :class:`Driver` that a stopping worker asks."""
+    """The parts of :class:`Driver` that the engine uses."""
+
+    def advance(self) -> None: ...
 
     @property
     def has_attempts(self) -> bool: ...
@@ -60,6 +64,8 @@ class Engine:
         self.runtime: Final = runtime_for_runs(host.environment.runtime)
         self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
+        self.budget: Final = Budget()
+        self.retention: Final = Retention(host)
         self.busy: Final[dict[BusyRun, None]] = {}
         """The runs that have work to do now. A test waits for them."""
         self.replays_always = False
@@ -76,8 +82,22 @@ class Engine:
         self._is_alive = host.is_alive
         self._worker_name = worker_name
         self._limits: dict[Program | Callable[..., Any], asyncio.Semaphore] = {}
+        self._ready: list[BusyRun] = []
+        self._variables = host.environment.tasks.new_context()
+        dispatcher.scheduler.register(self.retention)
         for program in programs:
             program.check_types()
+
+    def schedule(self, run: BusyRun) -> None:
+        """Advance a run in the next pass of the event loop, outside of any task."""
+        if not self._ready:
+            self.environment.tasks.loop.call_soon(self._advance_ready, context=self._variables)
+        self._ready.append(run)
+
+    def _advance_ready(self) -> None:
+        ready, self._ready = self._ready, []
+        for run in ready:
+            run.advance()
 
     @property
     def can_hand_over(self) -> bool:

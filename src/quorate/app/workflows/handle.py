@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import math
 import sys
@@ -18,11 +19,12 @@ from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
+from quorate.app.workflows.answers import HOLD_SECONDS
 from quorate.app.workflows.journal import JournalEntry, WorkflowStatus
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
-from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable
+from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable, Unsupported
 
 __all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait"]
 
@@ -92,6 +94,12 @@ def _outcome_method(workflow: str) -> Method:
     return Method(workflow, "result", read(outcome), Codec())
 
 
+async def _one_after_another(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, T]) -> T:
+    with contextlib.closing(second):
+        await first
+        return await second
+
+
 if TYPE_CHECKING:  # a reference has every attribute, so type checkers would accept `handle.some_step()`
 
     class _Reference:
@@ -131,7 +139,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         def __getattr__(self, name: str) -> Any:
             raise AttributeError(
-                f"the run {self!r} has no method {name!r}: use start, signal, cancel, resume, status, events or result"
+                f"the run {self!r} has no method {name!r}: use start, execute, signal, cancel, resume, status, events "
+                "or result"
             )
 
     def _with(self, timeout: float, idempotency_key: str | None) -> object:
@@ -143,6 +152,33 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         Raises InvalidArgument if the run was started with another input.
         """
         return self._call("start", input)  # type: ignore[no-any-return]
+
+    def execute(self, input: In, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
+        """Start the run, and return its result or raise its error. A short run takes one request.
+
+        This is :meth:`start` followed by :meth:`result`, and may be repeated as they may.
+
+        :param input: The input of ``run``.
+        :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
+        :raises InvalidArgument: If the run was started with another input.
+        :raises RequestTimeout: If the run has not ended after ``timeout``.
+        """
+        seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
+        if isinstance(current.get(), RunContext) or seconds <= HOLD_SECONDS:
+            return _one_after_another(self.start(input), self.result(timeout=timeout))
+        return self._execute(input, seconds)
+
+    async def _execute(self, input: In, seconds: float) -> Any:
+        began = time.monotonic()
+        try:
+            outcome: JournalEntry | None = await self._call("execute", input)
+        except Unsupported:  # a worker of Quorate 0.3
+            outcome = await self._call("start", input)
+        if outcome is None:
+            return await self._wait_for_result(seconds - (time.monotonic() - began))
+        if outcome.error is not None:
+            raise outcome.error.restore(self._program.extensions.exceptions)
+        return self._decode_result(outcome.value)
 
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
         """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends nothing.

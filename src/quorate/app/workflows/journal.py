@@ -1,4 +1,4 @@
-"""The stored form of a run: a record, which is the value of its key, and entries in three maps. Pure.
+"""The stored form of a run: a record, which is the value of its key, and entries in its head and in three maps. Pure.
 
 docs/reference/workflows.md describes the format. Times are in seconds since 1970.
 """
@@ -19,6 +19,7 @@ __all__ = [
     "END",
     "INPUT",
     "KEPT",
+    "SCHEMA",
     "STEPS_MAX",
     "VERSION",
     "AttemptFailure",
@@ -37,7 +38,10 @@ __all__ = [
     "to_datetime",
 ]  # fmt: skip
 
-VERSION: Final = 1
+SCHEMA: Final = 1
+"""Of the record as the value of a key. Callers of every release can read it."""
+VERSION: Final = 2
+"""Of the journals of a finalized app. In version 1, each entry has a row, and a run has two reminders."""
 STEPS_MAX: Final = 10_000
 TEXT_MAX: Final = 2000
 
@@ -247,6 +251,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The most recent repairs."""
     is_repairing: bool = False
     """Whether the journal still has to be changed for the last repair."""
+    has_results: bool = False
+    """Whether a call has left its result in a row, which the erasure has to hide."""
 
 
 class Journal(msgspec.Struct, frozen=True):

@@ -63,7 +63,8 @@ class OpenSteps:
         """Wait for the attempts that go on in other workers, or cancel them. Returns whether there are any."""
         for key, entry in entries.items():
             if entry.runner is not None and key not in self.paused:
-                self._start(RemoteAttempt(self.site.engine, key, entry, is_abandoned=cancel))
+                attempt = self.running[key] = RemoteAttempt(self.site.engine, key, entry, is_abandoned=cancel)
+                attempt.task = self.site.engine.environment.tasks.start(self._run(attempt, self.site))
         return bool(self.running)
 
     def pause(self, key: str, entry: JournalEntry) -> None:
@@ -110,7 +111,7 @@ class OpenSteps:
                 self._due.append(key)
 
     def launch(self, replay: Replay, clock: Clock) -> None:
-        """Start the attempts that are due, unless the worker is stopping."""
+        """Start the attempts that are due, unless the worker is stopping. They run until they wait, or end."""
         if replay.changed or self._due or self._pauses:
             self._find_due(replay, clock)
         if not self._due or self.site.engine.is_stopping:
@@ -123,11 +124,9 @@ class OpenSteps:
             kept = self._kept.pop(key, None)
             if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
                 attempt.entry.value = kept.value
-            self._start(attempt)
-
-    def _start(self, attempt: AnyAttempt) -> None:
-        self.running[attempt.key] = attempt
-        attempt.task = self.site.engine.environment.tasks.start(self._run(attempt, self.site))
+            self.running[key] = attempt
+            if (task := self.site.engine.environment.tasks.start_eagerly(self._run(attempt, self.site))) is not None:
+                attempt.task = task
 
     async def _run(self, attempt: AnyAttempt, site: Site) -> None:
         error = None

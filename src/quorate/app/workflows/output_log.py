@@ -16,8 +16,8 @@ import asyncio
 import itertools
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
-from typing import Final, TypeAlias, final
+from collections.abc import AsyncIterator, Container, Coroutine, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
@@ -130,14 +130,19 @@ class OutputLog:
 
     # Writing
 
-    async def take(self, replay: Replay) -> None:
-        """Store the new items of ``run``, which has seen only durable outcomes. Too many make the run stuck."""
+    def take(self, replay: Replay) -> Coroutine[Any, Any, None] | None:
+        """Return the coroutine that stores the new items of ``run``, if any. It has seen only durable outcomes."""
         emitted, replay.emitted, summary = replay.emitted, [], self._summary
         if replay.fault is not None and not replay.can_cancel_bug:  # the code does not match the journal
-            return
+            return None
         if summary.marks and replay.fault is None:
             summary.marks = {key: mark for key, mark in summary.marks.items() if key in replay.steps}
         new = [emit for emit in emitted if emit[0] > summary.last_emit]
+        return self._store_emitted(replay, new) if new else None
+
+    async def _store_emitted(self, replay: Replay, new: list[tuple[tuple[int, int], str, bytes, str]]) -> None:
+        """Too many items make the run stuck."""
+        summary = self._summary
         for position, group in itertools.groupby(new, key=lambda emit: emit[0][0]):
             emits = deque(group)
             while emits:

@@ -93,7 +93,7 @@ async def apply_repair(
 
     async def finish() -> None:
         if repair.from_step is not None:  # or a wait that has timed out would do so again at once
-            await stored.write(last, msgspec.structs.replace(entries[last], resumed=repair.at))
+            await stored.replace(last, msgspec.structs.replace(entries[last], resumed=repair.at))
         await stored.end_repair(entries[last].position)
 
     await in_turn(finish)
@@ -157,7 +157,7 @@ def _reopen(entry: JournalEntry) -> JournalEntry | None:
 async def _rewrite(stored: StoredRun, entries: Entries, changes: Mapping[str, JournalEntry | None]) -> None:
     for key, replacement in changes.items():
         entry = entries[key]
-        await (stored.journal.delete(key) if replacement is None else stored.write(key, replacement))
+        await stored.replace(key, replacement)
         if entry.kind == "cancel":
             await stored.save(cancel="requested")
         elif entry.kind == "signal" and entry.error is None:

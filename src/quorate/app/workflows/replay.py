@@ -207,8 +207,8 @@ class Replay:
 
         contextvars.Context().run(start, decimal.getcontext().copy())
 
-    def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[None]:
-        """Start the run, and deliver the stored outcomes. Yields after each, so that the caller can do other work.
+    def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
+        """Start the run, and deliver the stored outcomes. Yields the key of each first, so that the caller can wait.
 
         The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
         """
@@ -224,8 +224,8 @@ class Replay:
             if self.fault is not None and not (self.can_cancel_bug and is_unseen):
                 self._bug = None
                 return
+            yield key
             self.deliver(key, entry)
-            yield
         for key, entry in entries.items():
             if entry.kind == "call" and not entry.position:  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
@@ -244,6 +244,8 @@ class Replay:
             self.position, self.loop.now = entry.position, max(self.loop.now, entry.resumed or entry.ended or 0.0)
         if entry.kind == "cancel":
             self._cancel(entry)
+        elif entry.shares_commit and entry.kind in WAITS and key not in self.waits:
+            pass  # an earlier outcome of its commit has made the code give it up
         elif (step := self._match(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
             if self.fault is not None:
@@ -477,7 +479,7 @@ class Replay:
     def _prepare_step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
         method = self.program.method(policy)
         step = self._prepare("step", method.name, method, arguments, named)
-        step.policy = policy
+        step.policy, step.has_scalars = policy, method.has_only_scalars(arguments, named)
         return step
 
     def _prepare_call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Step:

@@ -50,8 +50,9 @@ class Step:
     """Something that the code awaits. ``key`` identifies it in the journal."""
 
     __slots__ = (
-        "arguments", "decode", "digest", "future", "headers", "is_abandoned", "is_compensation", "key", "kind", "line",
-        "method", "name", "policy", "position", "reference", "shape", "since", "source", "target", "until",
+        "arguments", "decode", "digest", "future", "has_scalars", "headers", "is_abandoned", "is_compensation", "key",
+        "kind", "line", "method", "name", "policy", "position", "reference", "shape", "since", "source", "target",
+        "until",
     )  # fmt: skip
 
     since: float
@@ -72,12 +73,12 @@ class Step:
         self.key = self.source = ""
         """``source`` is the signal, or the step that has asked a child for its outcome."""
         self.until: float | None = None
-        self.is_abandoned = self.is_compensation = False
+        self.is_abandoned = self.is_compensation = self.has_scalars = False
 
 
 def is_workflow(reference: Reference) -> bool:
     """Return whether a reference leads to a run."""
-    return hasattr(reference.definition.cls, "__quorate_program__")
+    return bool(reference.definition.is_workflow)
 
 
 def different_arguments(step: Step, difference: str = "") -> str:

@@ -86,16 +86,18 @@ class Waits:
         return math.inf if (end := self._first_end()) is None else end[0]
 
     def has_event(self, now: float) -> bool:
-        """Return whether :meth:`take_event` has one to return."""
+        """Return whether :meth:`take_events` has one to return."""
         end = self._first_end()
         return (end is not None and (end[0] <= now or end[3] is not None)) or bool(self._signaled())
 
-    async def take_event(self, now: float, fields: dict[str, Any]) -> list[tuple[str, JournalEntry]]:
-        """Return the outcome of the wait that has ended first, if one has. A signal is removed through ``fields``."""
+    async def take_events(self, now: float, fields: dict[str, Any]) -> list[tuple[str, JournalEntry]]:
+        """Return the outcomes of the waits that have ended first, if any. A signal is removed through ``fields``."""
         stored, events = self._stored, list[tuple[tuple[float, float], Step, JournalEntry | None]]()
         if (end := self._first_end()) is not None and (end[0] <= now or end[3] is not None):
             events.append(((end[0], math.inf), end[2], end[3]))
+        has_signals = False
         for step in self._signaled():
+            has_signals = True
             signal = await stored.next_signal(step.source)
             assert signal is not None, "the record counts it"
             if step.position > stored.record.passed:  # the run is here for the first time, so no signal is late
@@ -105,14 +107,38 @@ class Waits:
         if not events:
             return []
         _, step, arrival = min(events, key=lambda event: event[0])
+        if arrival is not None and step.kind == "signal":
+            fields["signals"] = await stored.remove_signal(step.source)
+        outcomes = [(step.key, self._outcome(step, arrival, now))]
+        if stored.is_finalized and not has_signals:
+            outcomes += self._take_more(step, now, outcomes[0][1].size)
+        return outcomes
+
+    def _take_more(self, first: Step, now: float, size: int) -> list[tuple[str, JournalEntry]]:
+        """Return the other sleeps and children that have ended and fit into the commit.
+
+        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal.
+        """
+        taken: dict[str, JournalEntry | None] = {first.key: None}
+        while (end := self._first_end()) is not None and len(taken) < self._stored.entries_max // 2:
+            time, _, step, arrival = end
+            if step.key not in taken:
+                if (arrival is None and time > now) or step.kind == "signal":
+                    break
+                entry = self._outcome(step, arrival, now)
+                if (size := size + entry.size) > self._stored.value_max // 2:
+                    break
+                entry.shares_commit, taken[step.key] = True, entry
+            heapq.heappop(self._ends)
+        return [(key, entry) for key, entry in taken.items() if entry is not None]
+
+    def _outcome(self, step: Step, arrival: JournalEntry | None, now: float) -> JournalEntry:
         entry = entry_of(step)
         entry.ended = now
         if arrival is not None:
             entry.value, entry.error, entry.until = arrival.value, arrival.error, None
-            if step.kind == "signal":
-                fields["signals"] = await stored.remove_signal(step.source)
         elif step.kind == "sleep":
             entry.value = _NONE
         else:
-            entry.error = Error("WaitTimeout", f"{stored.state.key.shown} timed out waiting for {step.name}")
-        return [(step.key, entry)]
+            entry.error = Error("WaitTimeout", f"{self._stored.state.key.shown} timed out waiting for {step.name}")
+        return entry

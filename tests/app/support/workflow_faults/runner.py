@@ -20,6 +20,7 @@ from app.support.fault_rig import PATIENCE, end_session
 from app.support.workflow_faults.workload import HOUR, MAIN, RETENTION, WorkflowChecker, declare
 from quorate import Indeterminate, InvalidArgument, NoQuorum, QuorateError
 from quorate.app.core.records.head import decode_head
+from quorate.app.workflows import short_journal
 from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.testing import run_app
 
@@ -232,13 +233,16 @@ class Story:
         except QuorateError:
             self._doubtful.add(changes.address)
             raise
-        for row in changes.entries:
-            if row.kind == "item" and row.value and row.name.startswith(b"journal/"):
-                entry = msgspec.msgpack.decode(row.value, type=JournalEntry)
-                if entry.position and entry.name.endswith(("step", ".write")):
-                    self.referee.recorded.add(msgspec.msgpack.decode(entry.arguments)[0])
-                if entry.error is not None:
-                    self.referee.expect(entry.error.kind != "StepFailed", entry.error.message)
+        rows = [row for row in changes.entries if row.kind == "item" and row.value and row.name.startswith(b"journal/")]
+        entries = [msgspec.msgpack.decode(row.value, type=JournalEntry) for row in rows]
+        if (head := decode_head(changes.head or b"")).value:
+            record = msgspec.msgpack.decode(head.value[0], type=RunRecord)
+            entries += short_journal.unpack(head.journal, record).values()
+        for entry in entries:
+            if entry.position and entry.name.endswith(("step", ".write")):
+                self.referee.recorded.add(msgspec.msgpack.decode(entry.arguments)[0])
+            if entry.error is not None:
+                self.referee.expect(entry.error.kind != "StepFailed", entry.error.message)
         self._note_head(changes.address, changes.head or b"")
         return version
 

@@ -2,7 +2,8 @@
 
 A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
 must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
-protects the later fields from Quorate 0.2. ``core/state/commits.pxi`` encodes heads.
+protects the later fields from Quorate 0.2, and the byte 4 a journal from Quorate 0.3. ``core/state/commits.pxi``
+encodes heads.
 """
 
 from __future__ import annotations
@@ -16,8 +17,7 @@ from quorate.errors import CallFailed, InvalidArgument
 
 __all__ = ["EMPTY", "Head", "Result", "decode_head"]
 
-_FORMAT_2: Final = b"\x02"
-_FORMAT_3: Final = b"\x03"
+_FORMATS: Final = (b"\x02", b"\x03", b"\x04")
 ERASED: Final = -1
 """The incarnation of a result whose contents have been removed."""
 
@@ -67,7 +67,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return "" if call_id.method is None else call_id.method.compare_calls(call_id, stored, self.shape)
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """The head of a key. ``value`` is empty or has one item."""
 
     schema: int
@@ -95,6 +95,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An upper bound on the time of the last write, if the component has ``expire=``. 0 means unknown."""
     indexed: tuple[bytes, ...] = ()
     """The names of the key's index rows."""
+    journal: tuple[msgspec.Raw, ...] = ()
+    """The first entries of a workflow's run; see ``workflows/short_journal.py``."""
 
     def generation(self, map: str) -> int:
         """Return the generation of a map's current items."""
@@ -113,4 +115,4 @@ _decode: Final = msgspec.msgpack.Decoder(Head).decode
 
 def decode_head(data: bytes) -> Head:
     """Return the head for its bytes. Raises ``msgspec.DecodeError``."""
-    return _decode(data[1:] if data[:1] in (_FORMAT_2, _FORMAT_3) else data) if data else EMPTY
+    return _decode(data[1:] if data[:1] in _FORMATS else data) if data else EMPTY

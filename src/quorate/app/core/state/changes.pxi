@@ -1,7 +1,7 @@
 # The changes that one commit makes to a key. Pure.
 
 cdef enum:
-    COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations and index rows
+    COUNTER_BYTES = 96  # more than the fields of a head take besides its value, results, generations, indexes and journal
     SEQUENCE_DIGITS = 16
 
 
@@ -55,7 +55,7 @@ cdef class Changes:
         self.incarnation = max(head.incarnation, self.incarnation, *generations) + 1
         self.generations = {}
         self.entries = {name: entry for name, entry in self.entries.items() if entry.kind not in ("item", "reminder")}
-        self.fields.update(schema=0, value=(), generations=None)
+        self.fields.update(schema=0, value=(), generations=None, journal=())
         self.add(Entry("bundle", BUNDLE, b"", 0.0))
         self.add(Entry("sweep", SWEEP_ERASED, b"", 0.0))
 
@@ -87,7 +87,8 @@ cdef class Changes:
         """Return at least the number of bytes by which the changes enlarge a head. They add at most one result."""
         cdef tuple results = self.fields.get("results", ())
         last = results[len(results) - 1] if results else None
-        return len(ENCODE((self.fields.get("value"), last, self.generations, self.fields.get("indexed")))) + COUNTER_BYTES
+        get = self.fields.get
+        return len(ENCODE((get("value"), last, self.generations, get("indexed"), get("journal")))) + COUNTER_BYTES
 
     def apply(self, address, Head head not None):
         """Return the new head, and add the entries that follow from it."""

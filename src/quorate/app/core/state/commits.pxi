@@ -17,6 +17,8 @@ class TooLarge(LimitExceeded):
 @cython.nonecheck(True)
 cpdef bytes encode_head(Head head):
     """Return the bytes of a head; empty if nothing has to be stored. See ``core/records/head.py``."""
+    if head.journal:
+        return b"\x04" + ENCODE(head)
     if head.incarnation or head.series or head.written_by or head.indexed:
         return b"\x03" + ENCODE(head)
     if head.sent or head.generations or head.spilled_until:
@@ -110,6 +112,13 @@ cdef class BaseKeyState:
         self.preloading.add_done_callback(on_end)
         self.sent_at = self.window.begin()
         return True
+
+    def prefetch(self):
+        """Begin to load the key without a task. Returns False if only ``load`` can do that."""
+        return self.is_loaded or self.preload(self._end_prefetch)
+
+    def _end_prefetch(self, future):
+        self.end_preload(future)
 
     cdef end_preload(self, object future):
         if future is self.preloading:  # otherwise a task has taken the load over

@@ -1,0 +1,53 @@
+"""The answer of ``execute()``. The call only starts the run, and its answer waits for the outcome without a task.
+
+An answer without an outcome tells the caller to ask for the result, as after ``start()``. So nothing is lost if the run
+waits, moves or takes long.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.core._core import Deadlines, divert_answer
+from quorate.app.core.records.wire import Message, Reply
+from quorate.app.runtime.incoming import Incoming
+from quorate.app.workflows.journal import JournalEntry
+
+__all__ = ["HOLD_SECONDS", "HeldAnswer"]
+
+HOLD_SECONDS: Final = 1.0
+"""The longest time for which an answer waits. It also waits at most half of the call's timeout."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+@final
+class HeldAnswer:
+    """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once."""
+
+    __slots__ = ("_deadlines", "_reply", "_send", "_until", "is_sent")
+
+    def __init__(self, call: Incoming, deadlines: Deadlines) -> None:
+        self.is_sent = False
+        self._send = divert_answer(call, self._hold)
+        self._until = call.arrived_at + min(call.timeout / 2, HOLD_SECONDS)
+        self._deadlines = deadlines
+        self._reply: Reply | None = None
+
+    def _hold(self, answer: Message) -> None:
+        if isinstance(answer, Reply) and not self.is_sent and time.monotonic() < self._until:
+            self._reply = answer
+            self._deadlines.add(self._until, HeldAnswer.send, self)
+        else:
+            self.is_sent = True
+            self._send(answer)
+
+    def send(self, outcome: JournalEntry | None = None) -> None:
+        """Answer with a durable outcome, or without one. If the call has not ended yet, it answers without one."""
+        reply, self._reply, self.is_sent = self._reply, None, True
+        if reply is not None:
+            self._deadlines.remove(self)
+            self._send(Reply(reply.id, msgspec.Raw(_encode(outcome)), reply.is_open))

@@ -1,0 +1,104 @@
+"""Reads the rows of journals in pages, so that large results do not fill a worker's memory."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final, TypeAlias, final
+
+import msgspec
+
+from quorate.app.core.records.head import Head
+from quorate.app.state.store import Entry, Kind
+from quorate.app.workflows import short_journal
+from quorate.app.workflows.journal import JournalEntry, RunRecord
+
+__all__ = ["JOURNAL", "Budget", "JournalReader", "has_rows"]
+
+Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
+
+JOURNAL: Final = "journal"
+"""The name of the map."""
+FIRST_PAGE_ROWS: Final = 8
+PAGE_ROWS: Final = 512
+PAGE_BYTES: Final = 2 << 20
+KEPT_BYTES_MAX: Final = 16 << 20
+"""How many bytes of large results all journals that a worker is reading may hold together."""
+LARGE_BYTES: Final = 2048
+
+_decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
+
+
+def has_rows(head: Head, record: RunRecord) -> bool:
+    """Return whether a run may have entries outside of its head."""
+    return record.version == 1 or JOURNAL in (head.generations or ())
+
+
+@final
+class Budget:
+    """The bytes that readers may still keep."""
+
+    def __init__(self) -> None:
+        self.left = KEPT_BYTES_MAX
+
+
+@final
+class JournalReader:
+    """The committed journal of one run. Call :meth:`close` if it has a budget."""
+
+    def __init__(self, scan: Scan, head: Head, record: RunRecord, budget: Budget | None = None) -> None:
+        self.left_out: Final[set[str]] = set()
+        """The outcomes whose values were over the budget. :meth:`value` reads them again."""
+        self._scan = scan
+        self._head = head
+        self._record = record
+        self._prefix = b"%b/%d/" % (JOURNAL.encode(), head.generation(JOURNAL))
+        self._budget = budget
+        self._kept = 0
+
+    def in_head(self) -> dict[str, JournalEntry]:
+        """Return the entries that have no rows."""
+        return short_journal.unpack(self._head.journal, self._record)
+
+    async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
+        """Yield the entries that have rows, in the order of their names. Pages grow while the rows are small."""
+        prefix, skip = self._prefix, len(self._prefix)
+        start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
+        while has_rows(self._head, self._record):
+            rows = await self._scan("item", start, prefix + b"\xff", limit)
+            yield {row.name[skip:].decode(): _decode(row.value or b"") for row in rows}
+            if len(rows) < limit:
+                return
+            start, largest = rows[-1].name + b"\0", max(largest, *[len(row.value or b"") for row in rows])
+            limit = min(4 * limit, PAGE_ROWS, 1 + PAGE_BYTES // largest)
+
+    async def read(self) -> dict[str, JournalEntry]:
+        """Return all entries."""
+        entries = self.in_head()
+        async for page in self.pages():
+            entries.update(page)
+            if self._budget is not None:
+                self._keep_within(self._budget, page)
+        return entries
+
+    def _keep_within(self, budget: Budget, page: dict[str, JournalEntry]) -> None:
+        for name, entry in page.items():
+            if (size := len(entry.value)) <= LARGE_BYTES or not entry.position or entry.kind == "cancel":
+                continue
+            if size <= budget.left:
+                budget.left -= size
+                self._kept += size
+            else:
+                entry.value = b""
+                self.left_out.add(name)
+
+    async def value(self, name: str) -> bytes:
+        """Return the value of an entry that has a row. It is empty if the row is gone."""
+        row = self._prefix + name.encode()
+        rows = await self._scan("item", row, row + b"\0", 1)
+        return _decode(rows[0].value or b"").value if rows else b""
+
+    def close(self) -> None:
+        """Return what this reader has taken from its budget."""
+        if self._budget is not None:
+            self._budget.left += self._kept
+            self._kept = 0

@@ -1,0 +1,174 @@
+"""Erases the runs of a slot whose retention has passed, in the order of time, in batches, and without activating them.
+
+A run that has only its head, or a few rows, is deleted by one commit. Any other one is erased as a key of a component
+is, and sweeps delete its rows. Runs with a journal of version 1 are erased by their reminder instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import math
+import time
+from collections.abc import Hashable
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.core._core import Batch, Changes
+from quorate.app.core.records.head import Head, Result
+from quorate.app.core.records.rows import BUNDLE
+from quorate.app.delivery.fair_queue import QueuePolicy
+from quorate.app.delivery.work import Done, QueueId, Verdict, WorkItem, WorkKind
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.key import PAGE_ENTRIES, KeyState
+from quorate.app.state.runs import ENDED_RUNS, erasure_name, is_erasure
+from quorate.app.state.store import Address, Due, Entry
+from quorate.errors import Moved, QuorateError
+
+__all__ = ["Retention"]
+
+ERASING: Final = QueuePolicy(8, 1)
+BATCH_RUNS: Final = 128
+LATE_SHARE: Final = 0.2
+LATE_SECONDS_MAX: Final = 60.0
+"""A slot's runs are erased together, and so up to this share of their retention late, or this many seconds."""
+BUSY_SECONDS: Final = 5.0
+CALLERS_MAX: Final = 10_000
+
+
+class _Record(msgspec.Struct, gc=False):
+    ended: float | None = None
+    parents: int = 0
+    has_results: bool = False
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Record).decode
+
+
+@final
+class Retention(WorkKind):
+    """The ended runs of a worker. Those of one slot are one item."""
+
+    entry_kinds = (ENDED_RUNS,)
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._clock = host.storage.clock
+        self._answered: dict[str, int] = {}
+        """For each recent caller, the number below which its calls have no copy under way."""
+
+    def note_caller(self, caller: str, lowest: int) -> None:
+        """Note what a call says about the earlier ones; see :class:`CallId`. Their runs need leave no mark."""
+        if lowest > self._answered.get(caller, 0):
+            if len(self._answered) >= CALLERS_MAX:
+                self._answered.clear()
+            self._answered[caller] = lowest
+
+    def label(self, name: bytes, receiver: Hashable) -> str:
+        """See :class:`WorkKind`."""
+        return "erasing the ended runs of its slot"
+
+    def choose_queue(self, item: WorkItem, receiver: Address | None, has_failed: bool) -> QueueId:
+        """See :class:`WorkKind`."""
+        return ERASING, item.owned.slot_id[0], item.owned.slot_id
+
+    async def attempt(self, item: WorkItem) -> Verdict:
+        """Erase all runs of a slot that are due. One that fails does not keep the others."""
+        owned, now, later = item.owned, self._clock.now(), math.inf
+        retention = owned.definition.cls.__quorate_program__.retention  # type: ignore[attr-defined]
+        store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
+        await owned.state.take()
+        async for row in getattr(store, "due_erasures", store.due)(owned.slot_id, now):
+            if row.due > now:
+                later = min(later, row.due)
+            elif row.kind == "reminder" and is_erasure(row.name):
+                batch.append(row)
+            if len(batch) == BATCH_RUNS:
+                errors, batch = (errors + await self._erase_all(owned, batch, retention))[:1], []
+        if errors := errors + await self._erase_all(owned, batch, retention):
+            raise errors[0]
+        pause = 0.0 if self._clock.is_manual else min(retention * LATE_SHARE, LATE_SECONDS_MAX)
+        return Done(due=None if later == math.inf else max(later, now + pause))
+
+    async def _erase_all(self, owned: OwnedSlot, rows: list[Due], retention: float) -> list[QuorateError]:
+        if owned.closing:
+            raise Moved(f"the slot of {owned.definition.name} is moving")
+        states = [owned.open(row.key) for row in rows]
+        try:
+            loads = [state.load() for state in states if not state.prefetch()]
+            await asyncio.gather(*loads, return_exceptions=True)
+            errors, commits, others = list[BaseException | None](), list[asyncio.Future[None]](), []
+            for state, row in zip(states, rows, strict=True):
+                try:
+                    await state.load()
+                    if row.key in owned.activations or state.latest.generations or state.latest.has_bundle:
+                        others.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
+                    else:
+                        commits.append(self._erase(state, row.name, retention, []).wait())
+                except QuorateError as error:  # noqa: PERF203
+                    errors.append(error)
+            errors += await asyncio.gather(*commits, *(erase() for erase in others), return_exceptions=True)
+        finally:
+            for state in states:
+                state.close()
+        for failure in errors:
+            if not isinstance(failure, (QuorateError, type(None))):
+                raise failure
+        return [failure for failure in errors if isinstance(failure, QuorateError)]
+
+    async def _erase_with_rows(self, owned: OwnedSlot, state: KeyState, name: bytes, retention: float) -> None:
+        """Erase a run that has rows or an instance. Calls wait meanwhile."""
+
+        async def erase() -> None:
+            await state.unbundle()
+            limit = min(state.slot.storage.store.entries_max - 4, PAGE_ENTRIES)
+            rows = await state.scan("item", b"", b"\xff", limit) if state.latest.generations else []
+            await state.load()
+            await self._erase(state, name, retention, rows if len(rows) < limit else None).wait()
+
+        await state.load()
+        if self._is_due(state.latest, retention):
+            await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS)
+        else:
+            await self._erase(state, name, retention, None).wait()
+
+    def _is_due(self, head: Head, retention: float) -> bool:
+        record = _record_of(head)
+        return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
+
+    def _erase(self, state: KeyState, name: bytes, retention: float, rows: list[Entry] | None) -> Batch:
+        """Queue the erasure of a loaded key. ``rows`` are all its items, or None if there are too many."""
+        head, now = state.latest, self._clock.now()
+        record, changes = _record_of(head), Changes(Entry("reminder", name, None))
+        changes.may_use_reserve = True
+        if record.ended is None or record.parents:  # it has been resumed, and gets another row when it ends
+            return state.submit(changes, merge=True)
+        if (erase_at := record.ended + retention) > now:  # the retention has been raised
+            changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
+            return state.submit(changes, merge=True)
+        marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
+        has_more = head.sent or head.incarnation or head.spilled_until or any((head.generations or {}).values())
+        if rows is None or has_more or record.has_results:
+            erasure = Changes(results=marks)
+            erasure.erase(head)
+            del erasure.entries["bundle", BUNDLE]  # it has no other reminder, and finding that out reads the whole slot
+            erasure.fields.update(is_erasing=False, has_bundle=False)
+            state.submit(erasure, merge=True)
+        else:
+            changes.fields.update(schema=0, value=(), journal=(), generations=None, results=marks)
+            for row in rows:
+                changes.add(Entry("item", row.name, None))
+        return state.submit(changes, merge=True)
+
+    def _may_be_repeated(self, result: Result, now: float) -> bool:
+        return result.expires > now and result.number >= self._answered.get(result.caller, 0)
+
+
+def _record_of(head: Head) -> _Record:
+    with contextlib.suppress(msgspec.DecodeError):  # a component has had the name of this workflow
+        if head.value:
+            return _decode(head.value[0])
+    return _Record()

@@ -1,0 +1,80 @@
+"""The entries of a run that live in the head of its key, so that a short run needs no rows for them. Pure.
+
+Each is a MessagePack array that begins with its name. The usual ones have a short form::
+
+    ["input" or "end", time, value]      the time is nil if it is ``started`` or ``ended`` of the record
+    [key, position, ended, microseconds, line, arguments, value, digest]      a step whose first attempt has succeeded
+    [key, entry]                         any other outcome
+
+A line is a number if it is in the same file as the previous one. A digest is left out if the arguments give it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+from quorate.app.model.methods import digest_of_scalars
+from quorate.app.workflows.journal import END, INPUT, JournalEntry, RunRecord
+
+__all__ = ["BYTES_MAX", "ENTRY_BYTES_MAX", "is_plain_step", "pack", "pack_step", "unpack"]
+
+BYTES_MAX: Final = 2048
+"""Each commit writes all of them again, so later entries get rows."""
+ENTRY_BYTES_MAX: Final = 1024
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(list[Any]).decode
+_decode_pair: Final = msgspec.msgpack.Decoder(tuple[str, JournalEntry]).decode
+
+
+def pack(name: str, entry: JournalEntry, record: RunRecord) -> msgspec.Raw:
+    """Return the stored form of an input, an end, or an outcome."""
+    if name not in (INPUT, END) or entry.error is not None or entry.resumed:
+        return msgspec.Raw(_encode((name, entry)))
+    is_in_record = entry.started == (record.started if name == INPUT else record.ended)
+    return msgspec.Raw(_encode((name, None if is_in_record else entry.started, entry.value)))
+
+
+def is_plain_step(key: str, entry: JournalEntry) -> bool:
+    """Return whether :func:`pack_step` keeps all of an entry."""
+    return bool(entry.arguments) and entry == JournalEntry(
+        "step", key.rpartition("#")[0], entry.started, entry.line, entry.digest, entry.arguments, False, entry.position,
+        False, entry.ended, entry.value, None, 1,
+    )  # fmt: skip
+
+
+def pack_step(key: str, entry: JournalEntry, last_line: str, *, has_scalars: bool) -> msgspec.Raw:
+    """Return the short form of a step. ``last_line`` is that of the previous one, or empty."""
+    assert entry.ended is not None, "the step has succeeded"
+    file, _, number = entry.line.rpartition(":")
+    line = int(number) if file and last_line.rpartition(":")[0] == file else entry.line
+    microseconds = max(int((entry.ended - entry.started) * 1e6), 0)
+    fields = (key, entry.position, entry.ended, microseconds, line, entry.arguments, entry.value)
+    return msgspec.Raw(_encode(fields if has_scalars else (*fields, entry.digest)))
+
+
+def unpack(items: Sequence[msgspec.Raw], record: RunRecord) -> dict[str, JournalEntry]:
+    """Return stored entries by name."""
+    entries, file = {}, ""
+    for item in items:
+        name, *fields = _decode(item)
+        if len(fields) == 1:
+            entries[name] = _decode_pair(item)[1]
+        elif len(fields) == 2 and name == INPUT:
+            entries[name] = JournalEntry("input", INPUT, fields[0] or record.started, value=fields[1])
+        elif len(fields) == 2:
+            ended = fields[0] or record.ended or 0.0
+            entries[name] = JournalEntry("end", END, ended, ended=ended, value=fields[1])
+        else:
+            position, ended, microseconds, line, arguments, value, *digest = fields
+            line = line if isinstance(line, str) else f"{file}:{line}"
+            file = line.rpartition(":")[0]
+            entries[name] = JournalEntry(
+                "step", name.rpartition("#")[0], ended - microseconds / 1e6, line,
+                digest[0] if digest else digest_of_scalars(_decode(arguments)), arguments,
+                position=position, ended=ended, value=value, attempts=1,
+            )  # fmt: skip
+    return entries
