@@ -139,6 +139,26 @@ def test_hand_over_is_bounded_and_claims_wait_for_it() -> None:
     assert heir.decide(table, 0.0).claims == [[releases[0]]]
 
 
+def test_plan_of_one_component_leaves_the_targets_of_others_and_a_large_worker_moves_more(monkeypatch) -> None:
+    first, second = workers(2)
+    names, table = [f"Part{number}" for number in range(40)], Table()
+    for worker in first, second:
+        row = msgspec.structs.replace(worker, offers=dict.fromkeys(names, Offer(("add",), ())))
+        table.put(f"live/workers/{worker.name}".encode(), msgspec.json.encode(row), worker.joined, worker.joined, 7)
+    plan = next_plan("Cart", SLOTS, None, [first, second])
+    held = {(name, slot) for name in names for slot in range(SLOTS)}
+    for name, slot in held:
+        table.put(claim_key(name, slot).encode(), b"w1", 10, 10, 7)
+    owner, planned = Placer("w1", dict.fromkeys(names, Declaration("sharded", SLOTS)), held), []
+    owner.decide(table, 0.0)
+    monkeypatch.setattr("quorate.app.placement.plan.next_plan", lambda name, *_: planned.append(name) or plan)
+    for name in names:
+        table.put(f"live/plans/{name}".encode(), plan.to_bytes(), 11, 11, 0)
+        releases = owner.decide(table, 0.0).releases
+    assert planned == names
+    assert len(releases) == len(held) // 16
+
+
 def test_slots_are_kept_until_released_ones_are_claimed() -> None:
     first, second = workers(2)
     table = table_of(first, second)

@@ -21,6 +21,8 @@ ANY_MAP: Final = ""
 
 def may_be_compactable(head: Head, now: float) -> bool:
     """Return whether :func:`compact` may find something to remove."""
+    if head.journal:  # it would be one more commit for each run, whose retention removes it all
+        return False
     has_expired = 0 < head.spilled_until <= now or any(result.expires <= now for result in head.results)
     return has_expired or bool(head.generations) or not head.value
 

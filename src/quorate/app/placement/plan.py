@@ -25,7 +25,7 @@ __all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "has_successor", "n
 CLAIMS_MAX: Final = 128
 """Highest number of slots in one claiming transaction."""
 RELEASES_MAX: Final = 16
-RELEASED_SHARE: Final = 1 / 256
+RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or this share of its slots if that is more.
 The worker serves the other slots meanwhile, and keeps them if nobody claims the released ones."""
 JOIN_PAUSE_SECONDS: Final = 0.1
@@ -61,11 +61,11 @@ class Decisions:
 
 @dataclass(frozen=True, slots=True)
 class Targets:
-    """The slots that workers should own by the stored plan and the current workers. Valid for one value of
-    ``Table.placement_changes``.
+    """The slots that workers should own by the stored plan and the current workers. Valid for that plan and one
+    value of ``Table.worker_changes``.
 
-    ``plan`` is the next plan, ``mine`` the slots that this worker should own, and ``others`` those of other workers, in
-    order, with the names of these workers.
+    ``plan`` is the next plan, ``mine`` the slots that this worker should own, and ``others`` those that it has and
+    other workers should own, in order, with the names of these workers.
     """
 
     changes: int
@@ -190,8 +190,7 @@ class Placer:
         Planning 1,024 slots takes about a millisecond, and other tasks can run between the parts.
         """
         for component, declaration in self.declarations.items():
-            cached = self._cached_targets.get(component)
-            if declaration.kind == "sharded" and (cached is None or cached.changes != table.placement_changes):
+            if declaration.kind == "sharded" and self._valid_targets(component, table) is None:
                 self._targets(component, declaration, table)
                 return True
         return False
@@ -234,7 +233,10 @@ class Placer:
                 free.append(slot_id)
         yield from sorted(free)
         room = self._releases_left - (declaration.slots - len(claims))  # slots without an owner are being handed over
-        if room > 0:
+        room = min(room, self._releases_left - len(decisions.releases))
+        if room > 0 and targets.others:
+            for slot_id in list(itertools.takewhile(self._is_idle, targets.others)):  # they have been handed over
+                del targets.others[slot_id]
             others = (
                 slot_id
                 for slot_id in targets.others
@@ -249,11 +251,15 @@ class Placer:
         decisions.wake(now + BUSY_SECONDS)
         return True
 
+    def _valid_targets(self, component: str, table: Table) -> Targets | None:
+        cached = self._cached_targets.get(component)
+        is_valid = cached and cached.changes == table.worker_changes and cached.stored is table.plans.get(component)
+        return cached if is_valid else None
+
     def _targets(self, component: str, declaration: Declaration, table: Table) -> Targets:
         """Return the current targets. They are computed when a plan or a worker has changed, and not after each
         claim."""
-        cached = self._cached_targets.get(component)
-        if cached is not None and cached.changes == table.placement_changes:
+        if (cached := self._valid_targets(component, table)) is not None:
             return cached
         stored = table.plans.get(component)
         candidates = table.candidates(component)
@@ -269,10 +275,10 @@ class Placer:
                     owner = plan.owner(slot)  # its planned owner is gone, so the next plan applies already
                 if owner == self.name:
                     mine.add((component, slot))
-                elif is_planned or self.name not in names:
+                elif (is_planned or self.name not in names) and not self._is_idle((component, slot)):
                     # A plan that is not stored yet takes no slot from a worker that stays.
                     others[component, slot] = owner or ""
-        cached = Targets(table.placement_changes, stored, plan, candidates, mine, others)
+        cached = Targets(table.worker_changes, stored, plan, candidates, mine, others)
         self._cached_targets[component] = cached
         return cached
 

@@ -151,9 +151,15 @@ class Table:
         self.drains: set[str] = set()
         self.certificates: dict[int, bytes] = {}
         self.placement_changes = 0
-        """Number of changes of anything but claims. Plans are computed again only when it has grown."""
+        """Number of changes of anything but claims."""
+        self._plan_changes = 0
         self._claims_by_key: dict[bytes, tuple[dict[Slot, Claim], Slot]] = {}
         """The parsed key of each claim, cached because hundreds of claims change when a worker joins or dies."""
+
+    @property
+    def worker_changes(self) -> int:
+        """Number of changes of anything but claims and plans. Only these can outdate the plans of all components."""
+        return self.placement_changes - self._plan_changes
 
     @property
     def format(self) -> int:
@@ -180,9 +186,9 @@ class Table:
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
-        changes = self.placement_changes
+        changes = self.placement_changes + 1, self._plan_changes
         self.__init__()  # type: ignore[misc]
-        self.placement_changes = changes + 1
+        self.placement_changes, self._plan_changes = changes
 
     def put(self, key: bytes, value: bytes, created: int | None, revision: int, session: int) -> None:
         """Add or update a row. ``created`` is its create revision, or None for an update of a known row."""
@@ -209,6 +215,7 @@ class Table:
             except InvalidArgument:  # written by hand or by a later version: compute a new plan
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
+            self._plan_changes += 1
         elif name.startswith(COMPONENTS):
             component = name[len(COMPONENTS) :]
             plain, format = without_markers({component: _declaration_decoder.decode(value)})

@@ -1,0 +1,355 @@
+"""What a run costs in requests, tasks, commits, rows and memory, from its start to its erasure."""
+
+import asyncio
+import tracemalloc
+
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, count_rows, in_world, wait_for_payment
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from quorate import CallFailed, InvalidArgument, RequestTimeout
+from quorate.app.core.records.wire import Call
+from quorate.app.workflows import answers, reading, retention, short_journal
+from quorate.testing import replay
+
+pytestmark = pytest.mark.portable
+
+
+async def three_steps(self, input):
+    return [await self.do("a"), await self.do("b"), await self.do("c")]
+
+
+def tap_commits(world):
+    store = world.rig.running.store
+    commits, commit = [], store.commit
+    store.commit = lambda one: commits.append(one) or commit(one)
+    return commits
+
+
+def requests_of(world, name="Flow"):
+    return world.rig.running.host.environment.problems.outcomes[name].total
+
+
+@pytest.fixture
+def patient_answers(monkeypatch):
+    monkeypatch.setattr(answers, "HOLD_SECONDS", PATIENCE)
+
+
+# execute
+
+
+@in_world
+async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(world, patient_answers):
+    await world.run(three_steps, "first")
+    commits, before, world.scripts["run"] = tap_commits(world), requests_of(world), three_steps
+    assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
+    assert (requests_of(world) - before, len(commits)) == (1, 4)
+    await until(lambda: [activation.key for activation in world.rig.running.host.activations()], [b"first"])
+
+
+@in_world
+async def test_repeated_execute_returns_the_same_outcome_and_refuses_another_input(world):
+    world.scripts.update(run=three_steps, failing=lambda self, input: self.do("decline"))
+    run = world.Flow.at("run", timeout=PATIENCE)
+    assert await asyncio.gather(run.execute(1), run.execute(1)) == [await run.execute(1)] * 2
+    with pytest.raises(InvalidArgument, match="another input"):
+        await run.execute(2)
+    for _ in range(2):
+        with pytest.raises(Declined):
+            await world.Flow.at("failing", timeout=PATIENCE).execute(None)
+    assert world.log == ["a", "b", "c", "decline"]
+
+
+@pytest.mark.parametrize("trouble", ["wait", "crash", "kill", "stop", "slow"])
+@in_world(workers=2)
+async def test_execute_returns_the_result_of_a_run_that_leaves_its_driver(world, trouble, monkeypatch):
+    async def script(self, input):
+        return await wait_for_payment(self, input) if trouble == "wait" else await self.do("gate")
+
+    monkeypatch.setattr(answers, "HOLD_SECONDS", 0.01 if trouble == "slow" else PATIENCE)
+    world.scripts["run"], run = script, world.Flow.at("run", timeout=PATIENCE)
+    result = asyncio.ensure_future(run.execute(None))
+    if trouble == "wait":
+        await until(lambda: any(worker.host.activations() for worker in world.rig.workers))
+        await run.signal(world.Flow.paid, Payment("GATE"))
+    else:
+        await world.gates["gate"].reached()
+        owner = world.rig.worker_of(run)
+        if trouble == "stop":
+            world.rig.workers.remove(owner)
+            stopping = asyncio.ensure_future(owner.__aexit__(None, None, None))
+            await until(lambda: not owner.host.owned)
+        elif trouble == "slow":
+            await until(lambda: owner.host.activations()[0].streams, 2)  # the caller has asked for the result
+        else:
+            await (world.rig.crash(run) if trouble == "crash" else world.rig.kill(owner))
+        world.gates["gate"].open()
+    assert await asyncio.wait_for(result, PATIENCE) == "GATE"
+    if trouble == "stop":
+        await stopping
+
+
+@in_world
+async def test_execute_times_out_while_the_run_goes_on(world):
+    world.scripts["run"], run = wait_for_payment, world.Flow.at("run", timeout=PATIENCE)
+    for seconds in 0, 1.01:
+        with pytest.raises(RequestTimeout, match="still running"):
+            await run.execute(None, timeout=seconds)
+    await run.signal(world.Flow.paid, Payment("p"))
+    assert await run.execute(None) == "p"
+
+
+@in_world
+async def test_execute_does_not_answer_with_an_outcome_whose_commit_fails(world, patient_answers):
+    def fail_at_end(one):
+        if not failed and any(entry.name.startswith(b"~") for entry in one.entries):
+            failed.append(one)
+            raise ConnectionError("lost")
+        return commit(one)
+
+    results, failed, store = iter(["lost", "stored"]), [], world.rig.running.store
+    commit, store.commit = store.commit, fail_at_end
+
+    async def next_result(self):
+        return next(results)
+
+    world.scripts.update(run=lambda self, input: self.evaluate("step"), step=next_result)
+    result = asyncio.ensure_future(world.Flow.at("run", timeout=PATIENCE).execute(None))
+    await until(lambda: bool(failed))
+    await world.rig.clock.advance(60)
+    assert await asyncio.wait_for(result, PATIENCE) == "stored"
+
+
+@in_world
+async def test_run_executes_a_child_once(world):
+    world.scripts["child"] = three_steps
+    run = await world.run(lambda self, input: world.Flow.at("child").execute(None))
+    assert (await run.result(timeout=PATIENCE), world.log) == (["A", "B", "C"], ["a", "b", "c"])
+
+
+@in_world
+async def test_middleware_sees_execute_as_start_and_result(world):
+    @world.app.middleware
+    async def note(call, proceed):
+        seen.append(call.method)
+        return await proceed()
+
+    seen, world.scripts["run"] = [], lambda self, input: self.do("a")
+    assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == "A"
+    assert sorted(seen) == ["do", "result", "start"]
+
+
+@in_world
+async def test_execute_works_with_a_worker_that_lacks_it(world):
+    del world.rig.running.host._methods["Flow.execute"]
+    world.scripts["run"] = three_steps
+    assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
+
+
+# The stored form
+
+
+@in_event_loop
+async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes():
+    app = q.App("runs")
+
+    @app.workflow
+    class Count(q.Workflow[int, int]):
+        async def run(self, steps: int) -> int:
+            total = 0
+            for _ in range(steps):
+                total = await self.add(total)
+            return total
+
+        @q.step
+        async def add(self, total: int) -> int:
+            return total + 1
+
+    async with quorate.aio.local() as client, app.run(client) as worker:
+        await until(lambda: bool(worker.host.storage.indexers["Count"].written))
+        assert await Count.at(id := "0123456789abcdef", timeout=PATIENCE).execute(3) == 3
+        rows = [row for row in await client.range() if id.encode() in row.key]
+    assert len(rows) == 3
+    assert sum(len(row.key) + len(row.value) for row in rows) <= 600
+
+
+@pytest.mark.parametrize("bytes_max", [0, 150, short_journal.BYTES_MAX])
+@in_world(replay=True)
+async def test_journal_reads_the_same_from_the_head_and_from_rows(world, bytes_max, monkeypatch):
+    async def script(self, input):
+        await self.in_thread()
+        await self.do("a", {"n": 1})
+        await self.limited("b")
+        await asyncio.gather(self.do("c"), self.do("d"))
+        await self.sleep(60)
+        return await self.do("flaky")
+
+    monkeypatch.setattr(short_journal, "BYTES_MAX", bytes_max)
+    world.failures["flaky"] = 1
+    run = await world.run(script, input={"order": 17})
+    await world.rig.clock.advance(120)
+    report = await world.control.report("Flow", "run")
+    assert (report.input, report.result) == ({"order": 17}, "FLAKY")
+    assert [(step.name, step.attempts, step.arguments) for step in report.steps] == [
+        ("in_thread", 1, []), ("do", 1, ["a", {"n": 1}]), ("limited", 1, ["b"]), ("do", 1, ["c", None]),
+        ("do", 1, ["d", None]), ("sleep", 0, None), ("do", 2, ["flaky", None]),
+    ]  # fmt: skip
+    first = script.__code__.co_firstlineno
+    assert [step.line for step in report.steps] == [f"test_run_costs.py:{first + n}" for n in (1, 2, 3, 4, 4, 5, 6)]
+    await replay(world.Flow, await world.rig.journal(run))
+
+
+# Erasure
+
+
+@pytest.mark.parametrize("steps", [3, 80, 300])
+@in_world
+async def test_ended_runs_are_erased_in_batches_without_an_activation(world, steps, monkeypatch):
+    async def script(self, input):
+        await asyncio.gather(*(self.do("a") for _ in range(steps)))
+
+    monkeypatch.setattr(retention, "BATCH_RUNS", 4)
+    before, host = await count_rows(world), world.rig.running.host
+    for number in range(12):
+        await world.run(script, f"run {number}")
+    for activation in host.activations():
+        activation.end_if_idle()
+    await until(host.activations, [])
+    monkeypatch.setattr(type(host), "_activate", None)
+    commits = tap_commits(world)
+    await world.rig.clock.advance(DAY - 1)
+    assert commits == []
+    await world.rig.clock.advance(1)
+    assert await count_rows(world) == before
+    assert len(commits) == 12 or steps > 3
+    assert [status async for status in world.app.runs(world.Flow)] == []
+
+
+@in_world
+async def test_resumed_run_is_kept_until_its_retention_has_passed_again(world):
+    world.failures["a"] = 3
+    run = await world.run(lambda self, input: self.do("a"))
+    await world.rig.clock.advance(DAY / 2)
+    assert await world.status_of(run) == "failed"
+    await run.resume()
+    await world.rig.clock.advance(DAY - 1)
+    assert await world.status_of(run) == "completed"
+    await world.rig.clock.advance(1)
+    with pytest.raises(q.NoSuchRun):
+        await run.status()
+
+
+@in_world(workers=2)
+async def test_next_owner_erases_the_runs_of_a_dead_worker_after_a_raised_retention(world):
+    run = await world.run(three_steps)
+    await world.rig.kill(world.rig.worker_of(run))
+    world.Flow.__quorate__.cls.__quorate_program__.retention = 2 * DAY
+    await world.rig.clock.advance(2 * DAY - 1)
+    assert await world.status_of(run) == "completed"
+    await world.rig.clock.advance(1)
+    with pytest.raises(q.NoSuchRun):
+        await run.status()
+
+
+@in_world
+async def test_late_copy_of_a_start_does_not_start_an_erased_run_again(world):
+    def send_copy():
+        call = Call(0, method.path, run.key, run.slot, 0, 3 * DAY, b"\x91\xc0", idempotency_key=("slow", 1, 1))
+        return asyncio.wait_for(world.rig.running.caller.send(run, method, call), PATIENCE)
+
+    world.scripts["run"], run, before = three_steps, world.Flow.at("run", timeout=PATIENCE), await count_rows(world)
+    method = run.definition.methods["start"]
+    await send_copy()
+    await world.rig.clock.advance(DAY)
+    with pytest.raises(CallFailed, match="erased"):
+        await send_copy()
+    assert world.log == ["a", "b", "c"]
+    await world.rig.clock.advance(3 * DAY)
+    assert await count_rows(world) == before
+
+
+@in_world
+async def test_run_whose_caller_has_gone_on_leaves_no_mark(world):
+    world.scripts.update(first=three_steps, second=wait_for_payment)
+    await world.Flow.at("first", timeout=3 * DAY).execute(None)
+    await world.Flow.at("second", timeout=PATIENCE).start(None)
+    await world.rig.clock.advance(DAY)
+    assert await world.rig.running.store.keys("Flow", b"", 10) == [b"second"]
+
+
+@in_world
+async def test_key_of_a_signal_is_not_taken_for_a_repetition_in_the_next_run_with_that_id(world):
+    world.Flow.__quorate__.cls.__quorate_program__.retention = 3600.0
+    run = await world.run(wait_for_payment)
+    await run.signal(world.Flow.paid, Payment("first"), idempotency_key="k")
+    await world.rig.clock.advance(3600)
+    await world.run(wait_for_payment)
+    with pytest.raises(CallFailed, match="erased"):
+        await run.signal(world.Flow.paid, Payment("first"), idempotency_key="k")
+
+
+# Large runs
+
+
+@pytest.mark.parametrize("kind", ["sleep", "timer", "child"])
+@in_world
+async def test_waits_that_end_together_share_commits(world, kind):
+    async def script(self, input):
+        if kind == "child":
+            await asyncio.gather(*(world.Flow.at(f"child {number}").start(None) for number in range(count)))
+            await self.sleep(60)
+        wait = {"sleep": self.sleep, "timer": asyncio.sleep}.get(kind)
+        waits = (wait(60) if wait else world.Flow.at(f"child {number}").result() for number in range(count))
+        return len(await asyncio.gather(*waits))
+
+    count = 100 if kind == "child" else 1000
+    world.scripts.update({f"child {number}": lambda self, input: self.do("a") for number in range(count)})
+    run, commits = await world.run(script), tap_commits(world)
+    await world.rig.clock.advance(60)
+    assert await run.result(timeout=PATIENCE) == count
+    assert len([commit for commit in commits if commit.address.key == b"run"]) <= 5 + count // 25
+
+
+@in_world(replay=True)
+async def test_wait_that_is_given_up_within_its_commit_has_no_effect(world):
+    async def script(self, input):
+        sleeps = [asyncio.create_task(self.sleep(60 + number)) for number in range(3)]
+        await sleeps[0]
+        for task in sleeps:
+            task.cancel()
+        await self.do("after")
+        return [task.cancelled() for task in sleeps], await self.go.wait()
+
+    run = await world.run(script)
+    world.rig.clock._now += 100
+    await run.signal(world.Flow.paid, Payment("only wakes the run"))
+    await world.rig.clock.advance(1)
+    await run.signal(world.Flow.go, "went")
+    assert await run.result(timeout=PATIENCE) == [[False, True, True], "went"]
+    assert [step.name for step in (await world.control.report("Flow", "run")).steps].count("sleep") == 3
+
+
+@in_world
+async def test_replay_of_large_results_stays_within_the_budget(world):
+    async def script(self, input):
+        size = sum([len(await self.evaluate("large")) for _ in range(100)])
+        return size, await self.go.wait()
+
+    async def large(self):
+        return "x" * 400_000
+
+    world.scripts["large"], engine = large, world.rig.running.engine
+    engine.budget.left = budget = reading.PAGE_BYTES
+    run = await world.run(script)
+    await world.rig.crash(run)
+    tracemalloc.start()
+    try:
+        await run.signal(world.Flow.go, "went")
+        assert await run.result(timeout=PATIENCE) == [40_000_000, "went"]
+        assert tracemalloc.get_traced_memory()[1] < 20_000_000
+    finally:
+        tracemalloc.stop()
+    assert engine.budget.left == budget
