@@ -1,0 +1,72 @@
+"""Components and workflows as the routes of a FastAPI app.
+
+``operations`` says what is exposed, and ``endpoint`` serves one operation. It reads a request with ``parsing``, and
+answers with ``results``, ``events`` or ``problems``. ``openapi`` describes the routes, with the types from ``schemas``.
+"""
+
+from __future__ import annotations
+
+try:
+    from fastapi import APIRouter, Response
+except ImportError as error:
+    raise ImportError("quorate.app.http needs FastAPI: pip install fastapi") from error
+
+from collections.abc import Iterable
+
+from quorate.app.application import App
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.http.endpoint import Authorize, Endpoint
+from quorate.app.http.events import Capacity
+from quorate.app.http.openapi import describe_route
+from quorate.app.http.operations import find_operations
+from quorate.app.http.parsing import RequestParser
+from quorate.app.http.schemas import Schemas
+from quorate.errors import ConfigError
+
+__all__ = ["router"]
+
+
+def router(
+    app: App,
+    *,
+    expose: Iterable[object],
+    authorize: Authorize,
+    timeout: Duration = 15.0,
+    max_body_bytes: int = 1024 * 1024,
+    max_streams: int = 1000,
+) -> APIRouter:
+    """Return routes for parts of an app: ``api.include_router(router(app, expose=[Cart.add], authorize=may_use))``.
+
+    The process serves them while it is inside ``app.run()`` or ``app.connect()``.
+
+    * ``expose``: methods of components, workflows, and signals and outputs of workflows. For a member that several
+      classes inherit, write a pair: ``(Cart, Cart.add)``.
+    * ``authorize``: is called with the request and its :class:`~quorate.app.HttpCall`, and returns
+      :class:`~quorate.app.Allow`. Any other result, and any exception, refuses the request.
+    * ``timeout``: how long a call may take. The default lets another worker take over from a dead one.
+    * ``max_body_bytes``: larger bodies are refused with 413.
+    * ``max_streams``: how many streams and waits for a result may be open. Further ones are refused with 429.
+
+    Raises ConfigError if an option is invalid, or if something in ``expose`` cannot be exposed.
+    """
+    if not isinstance(app, App):
+        raise ConfigError(f"invalid app {app!r}: expected a quorate.app.App")
+    if not callable(authorize):
+        raise ConfigError(f"invalid authorize={authorize!r}: expected `async def authorize(request, call) -> q.Allow`")
+    for name, bound in ("max_body_bytes", max_body_bytes), ("max_streams", max_streams):
+        if type(bound) is not int or bound < 1:
+            raise ConfigError(f"invalid {name}={bound!r}: expected a whole number of at least 1")
+    seconds, capacity, schemas = to_seconds(timeout, "timeout"), Capacity(max_streams), Schemas(app)
+    routes = APIRouter()
+    for operation in find_operations(app, expose):
+        parser = RequestParser(operation, schemas, max_body_bytes)
+        endpoint = Endpoint(operation, parser, authorize, seconds, capacity)
+        for verb in operation.verbs:
+            routes.add_api_route(
+                operation.path,
+                endpoint.serve,
+                methods=[verb],
+                response_class=Response,
+                **describe_route(operation, verb, schemas),
+            )
+    return routes

@@ -1,0 +1,208 @@
+"""Serves one operation: parse the request, ask ``authorize``, make the call, and encode its outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, Final, TypeAlias, final
+
+import msgspec
+from fastapi import Request, Response
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import ClientDisconnect
+
+from quorate.app.http.events import Capacity, EventStream, format_event, until_disconnect
+from quorate.app.http.operations import Operation, RunStatus
+from quorate.app.http.parsing import ParsedRequest, RequestParser
+from quorate.app.http.problems import Problem, problem_of
+from quorate.app.http.results import json_encoder
+from quorate.app.model.allow import Allow, HttpCall
+from quorate.app.model.context import headers
+from quorate.errors import (
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    Moved,
+    NotHappened,
+    Overloaded,
+    RequestTimeout,
+    Unreachable,
+)
+
+__all__ = ["Authorize", "Endpoint"]
+
+Authorize: TypeAlias = Callable[[Request, HttpCall], Awaitable[Allow | None] | Allow | None]
+
+QUIET_SECONDS: Final = 600.0
+"""How long a stream of a component may have no value."""
+_JSON: Final = "application/json"
+
+
+@final
+class Endpoint:
+    """The handler of an operation's routes."""
+
+    def __init__(
+        self, operation: Operation, parser: RequestParser, authorize: Authorize, timeout: float, capacity: Capacity
+    ) -> None:
+        self._operation = operation
+        self._parser = parser
+        self._authorize = authorize
+        self._is_async = any(map(inspect.iscoroutinefunction, (authorize, type(authorize).__call__)))
+        self._timeout = timeout
+        self._capacity = capacity
+        self._extensions = operation.definition.extensions
+        self._at: Callable[..., Any] = (operation.program or operation.definition).cls.at
+        self._encode = json_encoder(operation.result, self._extensions.codec)
+        self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
+
+    async def serve(self, request: Request) -> Response:
+        """Answer a request."""
+        try:
+            parsed = await self._parser.parse(request)
+        except Exception as error:
+            return self._refuse(error)
+        try:
+            allow = await self._ask(request, parsed.call)
+        except Exception as error:
+            if _has_handler(request, error):
+                raise
+            return self._refuse(self._problem_of_authorize(error))
+        try:
+            if not allow.headers:
+                return await self._answer(parsed, allow)
+            with headers(**allow.headers):
+                return await self._answer(parsed, allow)
+        except Exception as error:
+            return self._refuse(error)
+
+    def _refuse(self, error: Exception) -> Response:
+        if isinstance(error, ClientDisconnect):
+            return Response(status_code=499)  # only for the host's log, as in nginx
+        return problem_of(error, self._extensions).response(self._extensions)
+
+    # Authorization
+
+    async def _ask(self, request: Request, call: HttpCall) -> Allow:
+        answer: Any = (
+            self._authorize(request, call)
+            if self._is_async
+            else await run_in_threadpool(self._authorize, request, call)
+        )
+        if inspect.isawaitable(answer):
+            answer = await answer
+        if isinstance(answer, Allow):
+            return answer
+        if answer is not None and answer is not False:
+            advice = "await it" if inspect.isawaitable(answer) else "return q.Allow(principal)"
+            text = f"authorize returned a {type(answer).__name__}, which refuses the request: {advice} to allow it"
+            self._operation.definition.warn_once(text)
+        if inspect.iscoroutine(answer):
+            answer.close()
+        raise Problem("Forbidden")
+
+    def _problem_of_authorize(self, error: Exception) -> Exception:
+        """Return the problem for an error of ``authorize``, which says nothing about the call that was asked for."""
+        if isinstance(error, Problem) or self._extensions.exceptions.declared_class(error) is not None:
+            return error
+        if isinstance(error, (NotHappened, Indeterminate)):
+            return Problem("Overloaded" if isinstance(error, Overloaded) else "NotHappened")
+        failure = RuntimeError("authorize has raised an error")
+        failure.__cause__ = error
+        return failure
+
+    # Components
+
+    def _target(self, parsed: ParsedRequest) -> Any:
+        return self._at(parsed.call.key, timeout=self._timeout)
+
+    async def _call(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        reference = self._at(parsed.call.key, timeout=self._timeout, idempotency_key=_scoped(parsed, allow))
+        result = await getattr(reference, self._operation.name)(*parsed.call.arguments.values())
+        return Response(self._encode(result), media_type=_JSON)
+
+    async def _cast(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        await self._call(parsed, allow)
+        return Response(status_code=202)
+
+    async def _read(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        return await until_disconnect(parsed.receive, self._call(parsed, allow))
+
+    async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        reference = self._at(parsed.call.key, timeout=QUIET_SECONDS)
+
+        async def events() -> AsyncGenerator[bytes, None]:
+            yield b""
+            values = getattr(reference, self._operation.name)(*parsed.call.arguments.values())
+            with headers(**allow.headers or {}):
+                async with contextlib.aclosing(values):
+                    async for value in values:
+                        yield format_event(self._encode(value))
+            yield format_event(b"null", name="end")  # without it, a browser would start the stream again
+
+        return EventStream(events(), self._capacity, self._extensions)
+
+    # Workflows
+
+    async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        options = {"group": allow.group, "priority": allow.priority}
+        starting = self._target(parsed).start(
+            parsed.call.arguments["input"], **{name: value for name, value in options.items() if value is not None}
+        )
+        try:
+            await _store(starting)
+        except InvalidArgument:  # the input is valid; the text would tell how the first one differs
+            raise Problem("AnotherInput", "use a new id for a new run") from None
+        return Response(status_code=202)
+
+    async def _signal(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        signal, value = self._operation.member, parsed.call.arguments["value"]
+        await _store(self._target(parsed).signal(signal, value, idempotency_key=_scoped(parsed, allow)))
+        return Response(status_code=202)
+
+    async def _cancel(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        await self._target(parsed).cancel()
+        return Response(status_code=202)
+
+    async def _status(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        return _status_response(await until_disconnect(parsed.receive, self._target(parsed).status()), 200)
+
+    async def _result(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        run = self._target(parsed)
+
+        async def wait() -> Response:
+            with contextlib.suppress(Moved, Overloaded, RequestTimeout, Unreachable):
+                return Response(self._encode(await run.result(timeout=parsed.wait)), media_type=_JSON)
+            status = await run.status()  # a timeout alone does not tell a run that goes on from an outage
+            if status.ended is None:
+                return _status_response(status, 202)
+            return Response(self._encode(await run.result(timeout=self._timeout)), media_type=_JSON)
+
+        with self._capacity.hold() if parsed.wait else contextlib.nullcontext():
+            return await until_disconnect(parsed.receive, wait())
+
+
+def _has_handler(request: Request, error: Exception) -> bool:
+    """Return whether the host answers an error itself, as it does for ``HTTPException``."""
+    handlers = getattr(request.app, "exception_handlers", ())
+    return not isinstance(error, Problem) and any(
+        cls in handlers for cls in type(error).__mro__ if cls is not Exception
+    )
+
+
+def _scoped(parsed: ParsedRequest, allow: Allow) -> str | None:
+    """Return the idempotency key under which no other principal can find the result."""
+    key = parsed.idempotency_key
+    return None if key is None else f"http {len(key)} {key} {allow.principal}"
+
+
+async def _store(request: Awaitable[None]) -> None:
+    try:
+        await request
+    except LimitExceeded:
+        raise Problem("TooLarge", "the store has no room for this value") from None
+
+
+def _status_response(status: object, code: int) -> Response:
+    return Response(msgspec.json.encode(msgspec.convert(status, RunStatus, from_attributes=True)), code, None, _JSON)

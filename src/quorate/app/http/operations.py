@@ -1,0 +1,170 @@
+"""Turns the ``expose`` list of a router into operations. Pure."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal, TypeAlias, final, get_args, get_type_hints
+
+import msgspec
+
+from quorate.app.application import App
+from quorate.app.model.definition import Definition
+from quorate.app.model.methods import Kind
+from quorate.app.values.annotations import Field
+from quorate.app.values.codec import Codec
+from quorate.app.workflows.handle import Signal
+from quorate.app.workflows.journal import Status
+from quorate.app.workflows.program import Program
+from quorate.errors import ConfigError
+
+__all__ = ["Discarded", "Operation", "RunStatus", "find_operations"]
+
+Action: TypeAlias = Kind | Literal["start", "status", "result", "cancel", "signal", "output"]
+
+_VERBS: Final = {"start": "PUT", "status": "GET", "result": "GET", "output": "GET"}
+
+
+class RunStatus(msgspec.Struct, frozen=True):
+    """The state of a run. `waits` names what it is waiting for."""
+
+    workflow: str
+    id: str
+    status: Status
+    started: datetime
+    ended: datetime | None
+    steps: int
+    is_canceling: bool
+    waits: tuple[str, ...]
+
+
+class Discarded(msgspec.Struct, frozen=True):
+    """The ids of earlier events that no longer count."""
+
+    numbers: list[int]
+
+
+@final
+@dataclass(frozen=True)
+class Operation:
+    """One thing that a client can ask for."""
+
+    definition: Definition
+    action: Action
+    name: str
+    """The ``method`` that ``authorize`` sees."""
+    description: str
+    parameters: Sequence[Field] = ()
+    result: Any = None
+    """The type of the result, or of each event."""
+    member: Any = None
+    """The signal or the output."""
+    takes_idempotency_key: bool = False
+
+    @property
+    def shown(self) -> str:
+        """The name in error messages."""
+        return f"{self.definition.name}.{self.name}"
+
+    @property
+    def codec(self) -> Codec:
+        """The codec of the app."""
+        return self.definition.extensions.codec
+
+    @property
+    def program(self) -> Program | None:
+        """The workflow, or None for a method of a component."""
+        return _program_of(self.definition)
+
+    @property
+    def key_name(self) -> str:
+        """The name of the key in the path; empty for a singleton."""
+        return "id" if self.program else "key" if self.definition.declaration.kind == "sharded" else ""
+
+    @property
+    def path(self) -> str:
+        """The path below the router's prefix."""
+        key = f"/{{{self.key_name}}}" if self.key_name else ""
+        return f"/{self.definition.name}{key}" + ("" if self.action in ("start", "status") else f"/{self.name}")
+
+    @property
+    def verbs(self) -> tuple[str, ...]:
+        """The HTTP methods. A parameter that is called ``key`` cannot share the query with the component's key."""
+        if self.action in ("read", "stream"):
+            has_clash = self.key_name and any(parameter.name == "key" for parameter in self.parameters)
+            return ("POST",) if has_clash else ("GET", "POST")
+        return (_VERBS.get(self.action, "POST"),)
+
+    @property
+    def takes_value(self) -> bool:
+        """Whether the body is the only argument itself, and not an object of arguments."""
+        return self.action in ("start", "signal")
+
+
+def find_operations(app: App, expose: Iterable[object]) -> list[Operation]:
+    """Return the operations for the items of ``expose``. Raises ConfigError."""
+    if isinstance(expose, str) or not isinstance(expose, Iterable):
+        raise ConfigError(f"invalid expose={expose!r}: expected a list such as [Cart.add, Checkout]")
+    definitions = [definition for definition in app.definitions.values() if definition.extensions is app.extensions]
+    operations: dict[tuple[str, str], Operation] = {}
+    for item in expose:
+        owner, member = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+        shown = getattr(member, "__qualname__", None) or getattr(member, "name", None) or repr(member)
+        matches = [
+            operation
+            for definition in definitions
+            if owner is None or getattr(owner, "__quorate__", None) is definition
+            for operation in _operations_of(definition, member)
+        ]
+        owners = list(dict.fromkeys(operation.definition.cls.__name__ for operation in matches))
+        if not owners:
+            raise ConfigError(
+                f"cannot expose {shown}: expected a public method with @q.call, @q.read, @q.cast or @q.stream, a "
+                f"workflow, a signal or an output of the app {app.name}"
+            )
+        if len(owners) > 1:
+            raise ConfigError(
+                f"cannot expose {shown}, because {' and '.join(owners)} share it: name the class too, as in "
+                f"expose=[({owners[0]}, {owners[0]}.{shown.rpartition('.')[2]})]"
+            )
+        if matches[0].definition.is_daemon:
+            raise ConfigError(f"cannot expose {shown}, because it belongs to a daemon: call it from another component")
+        operations.update({(operation.definition.name, operation.name): operation for operation in matches})
+    return list(operations.values())
+
+
+def _program_of(definition: Definition) -> Program | None:
+    return getattr(definition.cls, "__quorate_program__", None)
+
+
+def _operations_of(definition: Definition, member: object) -> Iterator[Operation]:
+    program = _program_of(definition)
+    if program is None:
+        for name, method in definition.methods.items():
+            if method.function is member and not name.startswith("_"):
+                result = get_type_hints(method.function).get("return", Any)
+                result = (get_args(result) or (Any,))[0] if method.is_stream else result
+                action: Any = method.kind
+                yield Operation(
+                    definition, action, name, inspect.getdoc(method.function) or "", method.parameters, result,
+                    takes_idempotency_key=method.is_exactly_once,
+                )  # fmt: skip
+    elif member is program.cls:
+        description = f"Start the run. Repeating this does nothing.\n\n{inspect.cleandoc(program.cls.__doc__ or '')}"
+        yield Operation(definition, "start", "start", description, [Field("input", 0, program.input_type)])
+        yield Operation(definition, "status", "status", "Return the state of the run.", result=RunStatus)
+        description = "Return the result of the run, or its state while it goes on."
+        yield Operation(definition, "result", "result", description, result=program.result_type)
+        yield Operation(definition, "cancel", "cancel", "Cancel the run. Does nothing if it has ended.")
+    elif isinstance(member, Signal) and _is_member(member, program):
+        description = "Send a signal, which is kept until the run waits for it."
+        yield Operation(
+            definition, "signal", f"signals/{member.name}", description, [Field("value", 0, member.type)],
+            member=member, takes_idempotency_key=True,
+        )  # fmt: skip
+
+
+def _is_member(member: Any, program: Program) -> bool:
+    return not member.name.startswith("_") and getattr(program.cls, member.name, None) is member

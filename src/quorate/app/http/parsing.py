@@ -1,0 +1,226 @@
+"""Reads the key, the arguments and the options of a request. Whatever could have two meanings is refused."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from decimal import Decimal
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, final
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+from fastapi import Request
+from starlette.types import Receive
+
+from quorate.app.http.operations import Operation
+from quorate.app.http.problems import Problem, invalid
+from quorate.app.http.schemas import Schemas
+from quorate.app.model.allow import HttpCall
+from quorate.app.values.annotations import fields_of, is_record
+from quorate.app.values.json import InvalidField, parse_json, read_arguments, read_value
+from quorate.app.workflows.workflow import ID_BYTES_MAX
+from quorate.errors import InvalidArgument
+
+__all__ = ["IDEMPOTENCY_KEY", "WAIT_SECONDS_MAX", "ParsedRequest", "RequestParser", "is_text"]
+
+DEPTH_MAX: Final = 64
+WAIT_SECONDS_MAX: Final = 300
+QUERY_FIELDS_MAX: Final = 1000
+EXPONENT_MAX: Final = 1000
+"""Of a ``Decimal``. Rounding or printing 1e999999999 would block a worker."""
+IDEMPOTENCY_KEY: Final = re.compile(r'^(?:"((?:[ !#-\[\]-~]|\\["\\]){1,255})"|([!#-~][ -~]{0,254}))$')
+"""A string of RFC 8941, or printable ASCII that does not begin with a quote."""
+_NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
+_STEPS: Final = {**dict.fromkeys(b"[{", 1), **dict.fromkeys(b"]}", -1)}
+
+
+class ParsedRequest(NamedTuple):
+    """A valid request. ``wait`` is in seconds, and ``after`` is the number of the last event that the client has."""
+
+    call: HttpCall
+    receive: Receive
+    idempotency_key: str | None
+    wait: int
+    after: int
+
+
+def is_text(annotation: Any, schemas: Schemas) -> bool:
+    """Return whether a URL has values of this type as plain text. It has all others as JSON."""
+    types = schemas.json_types(schemas.of(annotation, "validation"))
+    return "string" in types and types.isdisjoint(("object", "array"))
+
+
+@final
+class RequestParser:
+    """Parses the requests for one operation."""
+
+    def __init__(self, operation: Operation, schemas: Schemas, body_bytes_max: int) -> None:
+        definition, parameters = operation.definition, operation.parameters
+        self._operation = operation
+        self._body_bytes_max = body_bytes_max
+        self._key_name = operation.key_name
+        self._is_text = {parameter.name: is_text(parameter.annotation, schemas) for parameter in parameters}
+        self._is_key_text = is_text(definition.key_type, schemas)
+
+    async def parse(self, request: Request) -> ParsedRequest:
+        """Read a request. Raises Problem."""
+        operation, query = self._operation, _parse_query(request.scope["query_string"])
+        try:
+            key = self._key(request, query) if self._key_name else None
+            values = self._values_in(query) if request.method == "GET" else self._values_of(await self._body(request))
+            arguments = dict(zip(self._is_text, read_arguments(operation, values), strict=True))
+        except InvalidField as error:
+            raise invalid(error.field, str(error)) from None
+        for name in values:
+            _check_numbers(arguments[name], name)
+        call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
+        wait = after = 0
+        if operation.action == "result":
+            wait = _number(query.get("wait", ()), "wait", WAIT_SECONDS_MAX)
+        elif operation.action == "output":  # a browser repeats the URL when it resumes, so the header counts first
+            last = request.headers.getlist("last-event-id")
+            after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
+        return ParsedRequest(call, request.receive, self._idempotency_key(request), wait, after)
+
+    def _key(self, request: Request, query: dict[str, list[str]]) -> Any:
+        name, definition = self._key_name, self._operation.definition
+        text: str | None = request.path_params[name]
+        other, raw_path = _single(query.get("key", ()), "key"), request.scope.get("raw_path") or b""
+        # The server has decoded the path before routing, so an encoded slash has already split the key.
+        is_garbled = b"%" in raw_path and (b"%2f" in raw_path.lower() or not _is_utf8(unquote_to_bytes(raw_path)))
+        if is_garbled or not (text and text.strip(".")):
+            raise invalid(name, "a path cannot carry this key: write - in its place, and pass it in UTF-8 as ?key=")
+        if (text == "-") is (other is None):
+            raise invalid(name, "give the key once: either in the path, or as ?key= with - in the path")
+        key: Any = text if other is None else other
+        if definition.key_type is not str:
+            key = read_value(
+                _from_text(key, self._is_key_text, name), definition.key_type, self._operation.codec, name=name
+            )
+        try:
+            size = len(definition.encode_key(key))
+        except InvalidArgument as error:
+            raise invalid(name, str(error)) from None
+        if name == "id" and not 0 < size <= ID_BYTES_MAX:
+            raise invalid(name, f"invalid id of {size} bytes: use 1 to {ID_BYTES_MAX}")
+        return key
+
+    async def _body(self, request: Request) -> bytes:
+        # A page of another site can send this type only if the host's CORS rules allow it.
+        types = request.headers.getlist("content-type")
+        if len(types) != 1 or types[0].partition(";")[0].strip().lower() != "application/json":
+            raise Problem("NotJson", "send this header also if the request has no body")
+        length = request.headers.get("content-length", "")
+        size, chunks = int(length[:20]) if length.isdecimal() else 0, []
+        if size <= self._body_bytes_max:
+            size = 0
+            async for chunk in request.stream():
+                if (size := size + len(chunk)) > self._body_bytes_max:
+                    break
+                chunks.append(chunk)
+        if size > self._body_bytes_max:
+            raise Problem("TooLarge", f"a body may have at most {self._body_bytes_max:,} bytes")
+        return b"".join(chunks)
+
+    def _values_of(self, body: bytes) -> Any:
+        if self._operation.takes_value:
+            [name] = self._is_text
+            return {name: _parse(body or b"null", name)}
+        return _parse(body, "") if body else {}
+
+    def _values_in(self, query: dict[str, list[str]]) -> dict[str, Any]:
+        """Return the arguments in a query. Its other parameters may be meant for the host."""
+        texts = {name: _single(query.get(name, ()), name) for name in self._is_text}
+        return {name: _from_text(text, self._is_text[name], name) for name, text in texts.items() if text is not None}
+
+    def _idempotency_key(self, request: Request) -> str | None:
+        name, action = "Idempotency-Key", self._operation.action
+        text = _single(request.headers.getlist(name), name)
+        if text is None or not (
+            self._operation.takes_idempotency_key or action in ("call", "cast")
+        ):  # safe to repeat anyway
+            return None
+        if not self._operation.takes_idempotency_key:
+            raise invalid(name, f"{self._operation.name} is not idempotent, so a repeated request would run it again")
+        if (match := IDEMPOTENCY_KEY.fullmatch(text)) is None:
+            raise invalid(name, f"invalid {name}: expected 1 to 255 printable ASCII characters")
+        return match[2] or re.sub(r"\\(.)", r"\1", match[1])
+
+
+def _parse_query(text: bytes) -> dict[str, list[str]]:
+    query: dict[str, list[str]] = {}
+    try:
+        pairs = parse_qsl(text.decode(), True, errors="strict", max_num_fields=QUERY_FIELDS_MAX) if text else ()
+    except ValueError:
+        raise invalid("", f"invalid query: expected at most {QUERY_FIELDS_MAX} parameters in UTF-8") from None
+    for name, value in pairs:
+        query.setdefault(name, []).append(value)
+    return query
+
+
+def _is_utf8(data: bytes) -> bool:
+    return data.decode(errors="ignore").encode() == data
+
+
+def _single(texts: Sequence[str], name: str) -> str | None:
+    if len(texts) > 1:
+        raise invalid(name, f"{name} is given {len(texts)} times: give it once")
+    return texts[0] if texts else None
+
+
+def _number(texts: Sequence[str], name: str, highest: int) -> int:
+    text = _single(texts, name)
+    if text is not None and not (re.fullmatch(r"[0-9]{1,16}", text) and int(text) <= highest):
+        raise invalid(name, f"invalid {name}: expected a whole number from 0 to {highest}")
+    return int(text or 0)
+
+
+def _from_text(text: str, is_text: bool, field: str) -> Any:
+    return text if is_text else _parse(text.encode(), field)
+
+
+def _parse(text: bytes, field: str) -> Any:
+    if b"\0" in text:  # the parser would take it for UTF-16, in which the depth cannot be measured as below
+        raise invalid(field, "invalid JSON: expected UTF-8")
+    if len(text) > DEPTH_MAX and text.count(b"[") + text.count(b"{") > DEPTH_MAX and _depth(text) > DEPTH_MAX:
+        raise invalid(field, f"the JSON is nested too deeply: at most {DEPTH_MAX} levels are allowed")
+    try:
+        value = parse_json(text)
+    except InvalidArgument as error:
+        raise invalid(field, str(error)) from None
+    if (b"$" in text or b"\\u" in text) and any(type(part) is dict and "$msgpack" in part for part in _parts(value)):
+        raise invalid(field, "$msgpack is only for the command line: write the value as JSON")  # it has any depth
+    return value
+
+
+def _check_numbers(argument: Any, field: str) -> None:
+    """Refuse NaN and the like, however it was written: pydantic and ``Decimal`` also take it from text."""
+    for part in () if type(argument) in (str, int) else _parts(argument):
+        if isinstance(part, float) and not math.isfinite(part):
+            raise invalid(field, f"{field}: {part} is not allowed: expected a finite number")
+        if isinstance(part, Decimal) and not (part.is_finite() and abs(part.adjusted()) <= EXPONENT_MAX):
+            raise invalid(field, f"{field}: expected a finite number with an exponent of at most {EXPONENT_MAX}")
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    """Yield a value and all that it contains, except for text and integers."""
+    pending = [value]
+    while pending:
+        if type(part := pending.pop()) in (str, int):
+            continue
+        yield part
+        if isinstance(part, dict):
+            pending += [*part, *part.values()]
+        elif isinstance(part, (list, tuple, set, frozenset)):
+            pending += part
+        elif is_record(type(part)):
+            pending += [getattr(part, one.name, None) for one in fields_of(type(part))]
+
+
+def _depth(text: bytes) -> int:
+    """Return how deeply JSON is nested, without parsing it."""
+    outside_strings = b"".join(text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+    step: Callable[[int], int] = _STEPS.__getitem__
+    return max(itertools.accumulate(map(step, outside_strings.translate(None, _NOT_BRACKETS))), default=0)

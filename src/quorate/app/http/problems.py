@@ -1,0 +1,108 @@
+"""Errors as ``application/problem+json`` (RFC 9457). The status says whether the call happened.
+
+A client sees the text of an error only if the error is declared, or is about its own request. Other texts may name
+workers, addresses and data.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final, final
+
+from fastapi import Response
+
+from quorate.app.http.results import json_encoder
+from quorate.app.model.extensions import Extensions
+from quorate.errors import (
+    CallFailed,
+    Canceled,
+    Compacted,
+    ConfigError,
+    Indeterminate,
+    InvalidArgument,
+    NoSuchRun,
+    NotHappened,
+    Overloaded,
+    RunEnded,
+    WaitTimeout,
+)
+
+__all__ = ["MEDIA_TYPE", "TYPES", "Problem", "invalid", "problem_of"]
+
+MEDIA_TYPE: Final = "application/problem+json"
+DETAIL_CHARACTERS_MAX: Final = 1000
+TYPES: Final = {
+    "Forbidden": (403, "The request is not allowed"),
+    "NoSuchRun": (404, "There is no such run"),
+    "AnotherInput": (409, "The run was started with another input"),
+    "RunEnded": (409, "The run has ended"),
+    "Canceled": (409, "The run was canceled"),
+    "WaitTimeout": (409, "A wait of the run has timed out"),
+    "Compacted": (410, "These events no longer exist"),
+    "TooLarge": (413, "The request is too large"),
+    "NotJson": (415, "The request needs Content-Type: application/json"),
+    "InvalidArgument": (422, "The request is invalid"),
+    "Overloaded": (429, "The service is overloaded, and nothing has happened"),
+    "Failed": (500, "The request has failed"),
+    "NotHappened": (503, "The service is not available, and nothing has happened"),
+    "Indeterminate": (504, "The request may or may not have taken effect"),
+}
+"""The status and the title of each type of problem that is not a declared error."""
+_SHOWN: Final = (NoSuchRun, RunEnded, Canceled, WaitTimeout, Compacted, InvalidArgument)
+_HIDDEN: Final = (Overloaded, NotHappened, Indeterminate)
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Problem(Exception):
+    """The answer to a request that has failed. ``members`` are added to its JSON object."""
+
+    def __init__(self, type: str, detail: str = "", **members: Any) -> None:
+        status, title = TYPES.get(type, (500, type))
+        self.members: Final = {"type": type, "title": title, "status": status, "detail": _shortened(detail), **members}
+
+    def encode(self, extensions: Extensions) -> bytes:
+        """Return the problem as one line of JSON."""
+        return json_encoder(Any, extensions.codec)(self.members)
+
+    def response(self, extensions: Extensions) -> Response:
+        """Return the problem as a whole response."""
+        status = self.members["status"]
+        headers = {"Retry-After": "1"} if status in (429, 503) else None
+        return Response(self.encode(extensions), status, headers, MEDIA_TYPE)
+
+
+def invalid(field: str, detail: str) -> Problem:
+    """Return the problem of an invalid argument, parameter or header."""
+    return Problem("InvalidArgument", detail, field=_shortened(field))
+
+
+def _shortened(text: str) -> str:
+    """Bound a text that may quote the request, and escape what UTF-8 cannot encode."""
+    text = text if len(text) <= DETAIL_CHARACTERS_MAX else f"{text[: DETAIL_CHARACTERS_MAX - 1]}…"
+    return text.encode(errors="backslashreplace").decode()
+
+
+def problem_of(error: Exception, extensions: Extensions) -> Problem:
+    """Return the problem for an error of a call. Logs an error that no worker has logged."""
+    if isinstance(error, Problem):
+        return error
+    exceptions = extensions.exceptions
+    if (declared := exceptions.declared_class(error)) is not None:
+        name, status = declared.__name__, exceptions.statuses[declared]
+        attributes = {key: value for key, value in exceptions.attributes_of(error).items() if not key.startswith("_")}
+        problem = Problem(name, exceptions.text_of(error), title=name, status=status, attributes=attributes)
+        try:
+            problem.encode(extensions)
+        except (TypeError, ValueError) as failure:
+            _log.warning("the attributes of %s cannot be sent as JSON: %s", name, failure)
+            problem.members["attributes"] = {}
+        return problem
+    for cls in (*_SHOWN, *_HIDDEN):
+        if isinstance(error, cls):
+            return Problem(cls.__name__, str(error) if cls in _SHOWN else "")
+    if isinstance(error, CallFailed):  # after an outage inside the method, a part of its work may be done
+        return Problem("Indeterminate" if error._is_outage else "Failed")
+    _log.error("an HTTP request has failed", exc_info=error)
+    return Problem("NotHappened" if isinstance(error, ConfigError) else "Failed")  # the app is not running here

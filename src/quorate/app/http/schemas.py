@@ -1,0 +1,130 @@
+"""JSON schemas of an app's types, and their way into the OpenAPI document of the host.
+
+msgspec and pydantic each describe the types that they decode. The names of records get the app's name as a prefix,
+because routes refer to them before FastAPI has seen the host's own models, which may have the same names.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import json
+import re
+import weakref
+from collections.abc import Iterator
+from typing import Annotated, Any, Final, Literal, TypeAlias, final
+
+import msgspec
+import pydantic
+from pydantic_core import core_schema
+
+from quorate.app.application import App
+from quorate.app.http.results import adapter_for
+from quorate.app.values.annotations import class_of, name_of
+from quorate.errors import ConfigError
+from quorate.mapping import models
+
+__all__ = ["Schema", "Schemas"]
+
+Schema: TypeAlias = dict[str, Any]
+Mode: TypeAlias = Literal["validation", "serialization"]
+
+_SHARED: Final = "#/components/schemas/"
+_LOCAL: Final = "#/$defs/"
+_JSON_TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+_names: Final[weakref.WeakKeyDictionary[App, dict[str, str]]] = weakref.WeakKeyDictionary()
+"""For each app, the content that each name stands for. Several routers may share one document."""
+
+
+@final
+class Schemas:
+    """The named schemas of one router."""
+
+    def __init__(self, app: App) -> None:
+        self._codec = app.extensions.codec
+        self._prefix = re.sub(r"[^A-Za-z0-9]", "", app.name.title()) + "_"
+        self._contents = _names.setdefault(app, {})
+        self._named: dict[str, Schema] = {}
+
+    def of(self, annotation: Any, mode: Mode) -> Schema:
+        """Return the schema of a type in requests ("validation") or in responses. Raises ConfigError."""
+        try:
+            if (adapter := adapter_for(annotation, self._codec)) is not None:
+                tops, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
+                schema, local = tops[0, mode], rest.get("$defs", {})
+            else:
+                schema = msgspec.json.schema(annotation, schema_hook=lambda cls: self._of_custom(cls, mode))
+                local = schema.pop("$defs", {})
+        except (TypeError, pydantic.PydanticUserError) as error:
+            raise ConfigError(f"{name_of(annotation)} has no JSON schema, so it cannot be exposed: {error}") from error
+        names = {_LOCAL + name: _SHARED + self._choose_name(name, _content_of(name, local)) for name in local}
+        for name, definition in local.items():
+            self._named[names[_LOCAL + name].removeprefix(_SHARED)] = _renamed(definition, names)
+        renamed: Schema = _renamed(schema, names)
+        return renamed
+
+    def _of_custom(self, cls: Any, mode: Mode) -> Schema:
+        if models.is_pydantic(class_of(cls)):
+            return self.of(cls, mode)
+        is_dict = isinstance(class_of(cls), type) and issubclass(class_of(cls), dict)
+        return {"type": "object"} if is_dict else {"title": name_of(cls)}  # a converter may return anything
+
+    def add(self, name: str, schema: Schema) -> Schema:
+        """Give a schema a name, and return a reference to it."""
+        name = self._choose_name(name, json.dumps(schema, default=repr))
+        self._named[name] = schema
+        return {"$ref": _SHARED + name}
+
+    def _choose_name(self, name: str, content: str) -> str:
+        base = self._prefix + re.sub(r"[^A-Za-z0-9_]", "_", name)
+        candidates = itertools.chain([base], (f"{base}{number}" for number in itertools.count(2)))
+        return next(one for one in candidates if self._contents.setdefault(one, content) == content)
+
+    def json_types(self, schema: Schema) -> set[str]:
+        """Return the JSON types that a schema allows, with "object" for one that allows anything."""
+        if "$ref" in schema:
+            return self.json_types(self._named[schema["$ref"].removeprefix(_SHARED)])
+        if options := schema.get("anyOf") or schema.get("oneOf"):
+            return {name for option in options for name in self.json_types(option)}
+        if "enum" in schema:
+            return {_JSON_TYPES.get(type(value), "object") for value in schema["enum"]}
+        return {schema.get("type", "object")}
+
+    def carrier(self, schema: Schema) -> Any:
+        """Return a type for FastAPI that has this schema, and adds all named schemas to the document.
+
+        A router cannot change the document itself. FastAPI only collects the definitions that pydantic meets.
+        """
+
+        def describe(_: object, handler: pydantic.GetJsonSchemaHandler) -> Schema:
+            for name, named in self._named.items():
+                metadata = {"pydantic_js_functions": [lambda *_, named=named: copy.deepcopy(named)]}
+                handler(core_schema.list_schema(core_schema.any_schema(ref=name, metadata=metadata)))
+            return dict(schema)
+
+        return Annotated[Any, pydantic.GetPydanticSchema(get_pydantic_json_schema=describe)]
+
+
+def _references(part: Any) -> Iterator[str]:
+    if isinstance(part, str) and part.startswith(_LOCAL):
+        yield part.removeprefix(_LOCAL)
+    elif isinstance(part, (dict, list)):
+        for item in part.values() if isinstance(part, dict) else part:
+            yield from _references(item)
+
+
+def _content_of(name: str, local: dict[str, Schema]) -> str:
+    """Return a text that differs if a definition does, or one that it refers to."""
+    reached = [name]
+    for one in reached:
+        reached += [other for other in dict.fromkeys(_references(local.get(one))) if other not in reached]
+    return json.dumps([local.get(one) for one in reached], default=repr)
+
+
+def _renamed(part: Any, names: dict[str, str]) -> Any:
+    if isinstance(part, dict):
+        # pydantic calls a secret "writeOnly", but responses have its mask.
+        return {key: _renamed(item, names) for key, item in part.items() if (key, item) != ("writeOnly", True)}
+    if isinstance(part, list):
+        return [_renamed(item, names) for item in part]
+    return names.get(part, part) if isinstance(part, str) else part

@@ -1,0 +1,109 @@
+"""Streams as server-sent events, and their bounds."""
+
+import asyncio
+import contextlib
+import json
+import resource
+import sys
+
+import pytest
+
+from app.support.apps.http_app import gates, ran
+from app.support.event_loop import in_event_loop
+from app.support.web import eventually, parse_events, problem, send_raw, shop, status_of
+from quorate.app.http import events
+
+
+@pytest.mark.parametrize("is_remote", [False, True], ids=["worker", "caller"])
+@in_event_loop
+async def test_stream_has_one_event_for_each_value_and_line_breaks_stay_text(is_remote):
+    texts = [*map(str, range(40)), "a\n\nevent: end\r\nid: 9\rdata: b"]
+    expected = [(None, None, {"sku": text, "count": number}) for number, text in enumerate(texts)]
+    async with shop(is_remote=is_remote) as web:
+        for response in (
+            await web.get("/Cart/a/count", params={"texts": json.dumps(texts)}),
+            await web.post("/Cart/a/count", json={"texts": texts}),
+        ):
+            assert response.headers["content-type"].startswith("text/event-stream")
+            assert "\r" not in response.text
+            assert parse_events(response.text) == [*expected, ("end", None, None)]
+
+
+@in_event_loop
+async def test_error_is_a_status_before_the_first_event_and_an_event_after_it(monkeypatch):
+    monkeypatch.setattr(events, "FIRST_EVENT_SECONDS", 60)
+    async with shop() as web:
+        early = await web.post("/Cart/a/count", json={"texts": [], "fails": True})
+        assert problem(early) == (402, "Unpaid")
+        late = await web.post("/Cart/a/count", json={"texts": ["a"], "fails": True})
+        assert parse_events(late.text) == [(None, None, {"sku": "a", "count": 0}), ("problem", None, early.json())]
+
+
+@in_event_loop
+async def test_quiet_stream_opens_and_is_kept_alive(monkeypatch):
+    monkeypatch.setattr(events, "FIRST_EVENT_SECONDS", 0.01)
+    monkeypatch.setattr(events, "PING_SECONDS", 0.01)
+    async with shop() as web, web.stream("GET", "/Cart/a/quiet") as response:
+        lines = response.aiter_lines()
+        assert [await anext(lines) for _ in range(4)] == [":", "", ":", ""]
+        await eventually(lambda: "a" in gates)
+        gates["a"].set()
+        assert [line async for line in lines if line.strip(":")] == ["data: {}", "event: end", "data: null"]
+
+
+@in_event_loop
+async def test_streams_and_waits_share_a_bound_and_return_their_places():
+    async def has_room():
+        return (await web.get("/Cart/a/count?texts=[]")).status_code == 200
+
+    async with shop(max_streams=2) as web:
+        await web.put("/Checkout/o1", json={"sku": "lamp"})
+        writers = [(await send_raw(web, "GET /shop/Cart/a/quiet"))[1] for _ in range(2)]
+        await eventually(lambda: ran.count("quiet started") == 2)
+        for path in "/Cart/b/quiet", "/Checkout/o1/result?wait=30":
+            response = await web.get(path)
+            assert (problem(response), response.headers["Retry-After"]) == ((429, "Overloaded"), "1")
+        assert (await web.get("/Checkout/o1/result")).status_code == 202
+        assert (await web.get("/Cart/b/show")).status_code == 200
+        for writer in writers:
+            writer.close()
+        await eventually(has_room)
+
+
+@in_event_loop
+async def test_client_that_does_not_read_loses_its_stream(monkeypatch):
+    monkeypatch.setattr(events, "STALL_SECONDS", 0.2)
+
+    async def has_room():
+        return await status_of(web, "GET /shop/Cart/a/count?texts=[]") == 200
+
+    async with shop(max_streams=1) as web:
+        reader, writer = await send_raw(web, "GET /shop/Cart/a/flood")
+        with contextlib.closing(writer):
+            assert b"200" in await reader.readline()
+            await eventually(has_room)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_ten_thousand_streams_that_never_read_stay_within_a_bound():
+    async def main():
+        async with shop(max_streams=100) as web, contextlib.AsyncExitStack() as stack:
+            before, statuses = resident_bytes(), []
+            for _ in range(10_000):
+                reader, writer = await send_raw(web, "GET /shop/Cart/a/flood")
+                statuses.append(int((await reader.readline()).split()[1]))
+                if statuses[-1] == 200:
+                    stack.callback(writer.transport.abort)
+                else:  # a process may have only 1,024 descriptors
+                    writer.close()
+            assert (statuses.count(200), statuses.count(429)) == (100, 9900)
+            assert (await web.get("/Cart/b/show")).status_code == 200
+            assert resident_bytes() - before < 200_000_000
+
+    def resident_bytes():
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(events, "STALL_SECONDS", 600)
+        asyncio.run(main())
