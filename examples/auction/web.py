@@ -7,21 +7,20 @@ Start it in this directory:
 
 Then place a bid, and follow the lot:
 
-    curl localhost:8000/lots/vase/bids --json '{"bidder": "anna", "cents": 500}'
-    curl localhost:8000/lots/vase/events
+    curl localhost:8000/Auction/vase/bid --json '{"bid": {"bidder": "anna", "cents": 500}}'
+    curl localhost:8000/Auction/vase/watch
+
+http://localhost:8000/docs describes all routes.
 """
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from typing import Annotated
+from contextlib import asynccontextmanager
 
-from auction import AlreadySold, Auction, Bid, BidTooLow, Lot, app
-from fastapi import FastAPI, Header, HTTPException, Path
-from fastapi.responses import StreamingResponse
+from auction import Auction, app
+from fastapi import FastAPI, Request
 
-from quorate import Indeterminate, InvalidArgument
-
-Name = Annotated[str, Path(max_length=100)]
+import quorate.app as q
+from quorate.app.http import router
 
 
 @asynccontextmanager
@@ -30,29 +29,10 @@ async def lifespan(api: FastAPI) -> AsyncIterator[None]:
         yield
 
 
-api = FastAPI(lifespan=lifespan)
+async def authorize(request: Request, call: q.HttpCall) -> q.Allow:
+    """Let anyone look and bid. A real site also checks that the bidder is the user who has logged in."""
+    return q.Allow(call.arguments["bid"].bidder if call.method == "bid" else "guest")
 
 
-@api.post("/lots/{name}/bids")
-async def place_bid(name: Name, bid: Bid, idempotency_key: Annotated[str | None, Header()] = None) -> Lot:
-    try:
-        return await Auction.at(name, timeout=15, idempotency_key=idempotency_key).bid(bid)
-    except BidTooLow as error:
-        raise HTTPException(409, {"minimum": error.minimum}) from None
-    except (AlreadySold, InvalidArgument) as error:
-        raise HTTPException(409, str(error)) from None
-
-
-@api.get("/lots/{name}")
-async def show(name: Name) -> Lot:
-    return await Auction.at(name, timeout=15).show()
-
-
-@api.get("/lots/{name}/events")
-async def events(name: Name) -> StreamingResponse:
-    async def lines() -> AsyncIterator[str]:
-        with suppress(Indeterminate):  # the lot has moved, or is quiet: a browser connects again
-            async for lot in Auction.at(name, timeout=600).watch():
-                yield f"data: {lot.model_dump_json()}\n\n"
-
-    return StreamingResponse(lines(), media_type="text/event-stream")
+api = FastAPI(title="Auction", lifespan=lifespan)
+api.include_router(router(app, expose=[Auction.bid, Auction.show, Auction.watch], authorize=authorize))

@@ -82,6 +82,7 @@ class Order(q.Component[str]):
 
     @q.call(idempotent=True)
     async def place(self, cart: Cart) -> Record:
+        """Store an order and start its checkout. Repeating this does nothing."""
         order = await self.show()
         if order is None:
             order = Record(customer=cart.customer, items=cart.items, placed=q.now())
@@ -115,6 +116,20 @@ class Order(q.Component[str]):
     @q.read
     async def show(self) -> Record | None:
         return await self.state.get(Record, default=None)
+
+
+@app.sharded(slots=16)
+class Customer(q.Component[str]):
+    @q.read
+    async def open_orders(self) -> dict[str, Record]:
+        """Return the newest orders that are neither shipped nor canceled."""
+        return {id: order async for id, order in Order.by_customer.find(self.key, "open", reverse=True, limit=50)}
+
+    @q.call
+    async def erase(self) -> None:
+        """Cancel the open orders of this customer, and erase all of their orders."""
+        async for id, _ in Order.by_customer.find(self.key):
+            await Order.at(id).erase()
 
 
 @app.workflow(retention=timedelta(days=7))

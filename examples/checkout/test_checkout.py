@@ -22,14 +22,18 @@ class Shop:
     http: httpx.AsyncClient
     provider: Provider
 
+    async def post(self, path: str, body: object, user: str = "staff") -> httpx.Response:
+        return await self.http.post(path, json=body, headers={"Authorization": f"Bearer {user}"})
+
     async def order(self, id: str, customer: str = "anna", **items: int) -> None:
-        (await self.http.put(f"/orders/{id}", json={"customer": customer, "items": items})).raise_for_status()
+        cart = {"customer": customer, "items": items}
+        (await self.post(f"/Order/{id}/place", {"cart": cart}, customer)).raise_for_status()
         await self.rig.settle()
 
     async def outcome(self, id: str) -> tuple[str, int, list[str]]:
         """Return the status of an order, the lamps on the shelf, and the states of the charges."""
         await self.rig.settle()
-        order, shelf = await self.http.get(f"/orders/{id}"), await Stock.at("lamp").show()
+        order, shelf = await self.http.get(f"/Order/{id}/show"), await Stock.at("lamp").show()
         return order.json()["status"], shelf.count, [charge.state for charge in self.provider.ledger.values()]
 
 
@@ -41,7 +45,8 @@ async def shop() -> AsyncIterator[Shop]:
         connect(provider.api) as client,
         run_app(app, provide={"provider": client}, replay=True) as rig,
     ):
-        await http.put("/stock/lamp", json={"count": 50, "cents": 4900})
+        http.headers["Authorization"] = "Bearer staff"
+        await http.post("/Stock/lamp/fill", json={"shelf": {"count": 50, "cents": 4900}})
         yield Shop(rig, http, provider)
 
 
@@ -60,8 +65,23 @@ async def test_repeated_requests_and_webhooks_take_effect_once(shop: Shop) -> No
         await shop.order("o1", lamp=2)
         await shop.provider.pay("o1")
         assert await shop.outcome("o1") == ("shipped", 48, ["paid"])
-    assert (await shop.http.post("/orders/o1/cancel")).json()["status"] == "shipped"
-    assert (await shop.http.put("/orders/o1", json={"customer": "ben", "items": {"lamp": 2}})).status_code == 409
+    (await shop.post("/Order/o1/cancel", {}, "anna")).raise_for_status()
+    assert await shop.outcome("o1") == ("shipped", 48, ["paid"])
+    assert (await shop.post("/Order/o1/place", {"cart": {"customer": "ben", "items": {"lamp": 2}}})).status_code == 409
+
+
+async def test_customers_reach_only_what_is_theirs(shop: Shop) -> None:
+    await shop.order("o1", lamp=2)
+    for path, body, user in (
+        ("/Order/o1/show", {}, "ben"),
+        ("/Order/o2/place", {"cart": {"customer": "anna", "items": {"lamp": 1}}}, "ben"),
+        ("/Customer/anna/erase", {}, "ben"),
+        ("/Stock/lamp/fill", {"shelf": {}}, "anna"),
+        ("/Checkout/o1/signals/approved", True, "anna"),
+        ("/Checkout/o1/cancel", {}, "staff"),
+    ):
+        assert (await shop.post(path, body, user)).status_code == 403
+    assert await shop.outcome("o1") == ("open", 48, ["pending"])
 
 
 async def test_unpaid_order_is_undone_after_a_quarter_of_an_hour(shop: Shop) -> None:
@@ -92,9 +112,9 @@ async def test_large_order_waits_for_approval(shop: Shop) -> None:
         await shop.order(id, lamp=30)
         await shop.rig.clock.advance(timedelta(days=2))
         assert await shop.outcome(id) == ("open", 20, [])
-        await shop.http.post(f"/orders/{id}/approval", json={"is_approved": is_approved})
+        await shop.post(f"/Checkout/{id}/signals/approved", is_approved)
         assert await shop.outcome(id) == outcome
-    assert (await shop.http.post("/orders/o1/approval", json={"is_approved": True})).status_code == 409
+    assert (await shop.post("/Checkout/o1/signals/approved", True)).status_code == 409
 
 
 async def test_open_orders_are_listed_and_a_customer_is_erased(shop: Shop) -> None:
@@ -103,12 +123,12 @@ async def test_open_orders_are_listed_and_a_customer_is_erased(shop: Shop) -> No
         await shop.rig.clock.advance(1)
     await shop.provider.pay("o2")
     await shop.rig.settle()
-    assert list((await shop.http.get("/customers/anna/open-orders")).json()) == ["o3", "o1"]
+    assert list((await shop.http.get("/Customer/anna/open_orders")).json()) == ["o3", "o1"]
 
-    await shop.http.delete("/customers/anna")
+    await shop.post("/Customer/anna/erase", {}, "anna")
     assert await shop.outcome("o4") == ("open", 48, ["voided", "paid", "voided", "pending"])
-    assert (await shop.http.get("/customers/anna/open-orders")).json() == {}
-    assert [(await shop.http.get(f"/orders/{id}")).status_code for id in ("o1", "o2", "o3")] == [404, 404, 404]
+    assert (await shop.http.get("/Customer/anna/open_orders")).json() == {}
+    assert [(await shop.http.get(f"/Order/{id}/show")).json() for id in ("o1", "o2", "o3")] == [None, None, None]
 
 
 async def test_stored_journal_fits_this_code(shop: Shop) -> None:

@@ -7,13 +7,14 @@ Start it in this directory:
 
 Then fill a shelf, order from it, and pay:
 
-    curl -X PUT localhost:8000/stock/lamp --json '{"count": 50, "cents": 4900}'
-    curl -X PUT localhost:8000/orders/o1 --json '{"customer": "anna", "items": {"lamp": 2}}'
-    curl localhost:8000/customers/anna/open-orders
+    curl localhost:8000/Stock/lamp/fill --oauth2-bearer staff --json '{"shelf": {"count": 50, "cents": 4900}}'
+    curl localhost:8000/Order/o1/place --oauth2-bearer anna \\
+        --json '{"cart": {"customer": "anna", "items": {"lamp": 2}}}'
+    curl localhost:8000/Customer/anna/open_orders --oauth2-bearer anna
     curl -X POST localhost:8000/provider/orders/o1/pay
-    curl localhost:8000/orders/o1
+    curl 'localhost:8000/Checkout/o1/result?wait=30' --oauth2-bearer anna
 
-A real shop also authenticates its users, and checks the signature of each webhook.
+http://localhost:8000/docs describes all routes. A real shop verifies its tokens, and the signature of each webhook.
 """
 
 from collections.abc import AsyncIterator
@@ -21,14 +22,14 @@ from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
 import httpx
-from checkout import Cart, Checkout, Order, Payment, Record, Refused, Shelf, Stock, app
-from fastapi import Body, FastAPI, HTTPException, Path, Request
-from fastapi.responses import JSONResponse
+from checkout import Checkout, Customer, Order, Payment, Stock, app
+from fastapi import Depends, FastAPI, Request
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from provider import Provider
 
-from quorate import InvalidArgument, RunEnded
-
-Name = Annotated[str, Path(max_length=60)]
+import quorate.app as q
+from quorate import RunEnded
+from quorate.app.http import router
 
 
 def connect(server: FastAPI) -> httpx.AsyncClient:
@@ -45,56 +46,37 @@ async def lifespan(api: FastAPI) -> AsyncIterator[None]:
             yield
 
 
-api = FastAPI(lifespan=lifespan)
+async def login(request: Request, token: Annotated[HTTPAuthorizationCredentials, Depends(HTTPBearer())]) -> None:
+    request.state.user = token.credentials  # this mock takes the token for the name of its user
 
 
-@api.exception_handler(Refused)
-@api.exception_handler(InvalidArgument)
-async def conflict(request: Request, error: Exception) -> JSONResponse:
-    return JSONResponse({"detail": str(error)}, 409)
+async def authorize(request: Request, call: q.HttpCall) -> q.Allow | None:
+    user = request.state.user
+    match call.component, call.method:
+        case "Checkout", "start" | "cancel":  # only an order starts or cancels its run
+            return None
+        case "Order", "place":
+            owner = call.arguments["cart"].customer
+        case ("Order", _) | ("Checkout", "status" | "result"):
+            order = await Order.at(call.key, timeout=15).show()
+            owner = order.customer if order else "staff"
+        case "Customer", _:
+            owner = call.key
+        case _:
+            owner = "staff"
+    return q.Allow(user) if user in (owner, "staff") else None
 
 
-@api.put("/stock/{sku}")
-async def fill(sku: Name, shelf: Shelf) -> None:
-    await Stock.at(sku).fill(shelf)
+EXPOSED = [
+    Stock.fill, Order.place, Order.show, Order.cancel, Customer.open_orders, Customer.erase,
+    Checkout, Checkout.approved,
+]  # fmt: skip
 
-
-@api.put("/orders/{id}")
-async def place(id: Name, cart: Cart) -> Record:
-    return await Order.at(id).place(cart)
-
-
-@api.get("/orders/{id}")
-async def show(id: Name) -> Record:
-    order = await Order.at(id).show()
-    if order is None:
-        raise HTTPException(404, f"there is no order {id}")
-    return order
-
-
-@api.post("/orders/{id}/cancel")
-async def cancel(id: Name) -> Record:
-    await Order.at(id).cancel()
-    return await show(id)
-
-
-@api.post("/orders/{id}/approval")
-async def approve(id: Name, is_approved: Annotated[bool, Body(embed=True)]) -> None:
-    await Checkout.at(id).signal(Checkout.approved, is_approved)
+api = FastAPI(title="Shop", lifespan=lifespan)
+api.include_router(router(app, expose=EXPOSED, authorize=authorize), dependencies=[Depends(login)])
 
 
 @api.post("/webhooks/payments")
 async def webhook(payment: Payment) -> None:
     with suppress(RunEnded):  # the run has shipped the order or voided the charge
         await Checkout.at(payment.order).signal(Checkout.paid, payment, idempotency_key=payment.id)
-
-
-@api.get("/customers/{customer}/open-orders")
-async def open_orders(customer: Name) -> dict[str, Record]:
-    return {id: order async for id, order in Order.by_customer.find(customer, "open", reverse=True, limit=50)}
-
-
-@api.delete("/customers/{customer}")
-async def erase(customer: Name) -> None:
-    async for id, _ in Order.by_customer.find(customer):
-        await Order.at(id).erase()

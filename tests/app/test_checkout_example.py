@@ -51,11 +51,14 @@ def test_one_command_starts_a_shop_that_ships_an_order(tmp_path):
     ):
         address = up.line("Uvicorn running on").partition("running on ")[2].split()[0]
         with httpx.Client(base_url=address, timeout=PATIENCE, trust_env=False) as web:
-            web.put("/stock/lamp", json={"count": 50, "cents": 4900}).raise_for_status()
-            web.put("/orders/o1", json={"customer": "anna", "items": {"lamp": 2}}).raise_for_status()
-            until(lambda: "o1" in web.get("/customers/anna/open-orders").json())
+            web.headers["Authorization"] = "Bearer staff"
+            web.post("/Stock/lamp/fill", json={"shelf": {"count": 50, "cents": 4900}}).raise_for_status()
+            web.headers["Authorization"] = "Bearer anna"
+            cart = {"customer": "anna", "items": {"lamp": 2}}
+            web.post("/Order/o1/place", json={"cart": cart}).raise_for_status()
+            until(lambda: "o1" in web.get("/Customer/anna/open_orders").json())
             until(lambda: web.post("/provider/orders/o1/pay").status_code == 200)
-            until(lambda: web.get("/orders/o1").json()["status"] == "shipped")
-            assert web.put("/orders/o2", json={"customer": "anna", "items": {"lamp": -1}}).status_code == 422
+            assert web.get("/Checkout/o1/result?wait=30").json() == "payment-1"
+            assert web.post("/Order/o2/place", json={"cart": {**cart, "items": {"lamp": -1}}}).status_code == 422
         up.process.terminate()
         up.process.wait(PATIENCE)

@@ -74,17 +74,21 @@ def test_connection_from_before_the_fork_works_in_the_children(site, url, tmp_pa
 
 
 def test_auction_takes_bids_and_sends_events(url, tmp_path):
-    with serve("uvicorn web:api --fd={}", tmp_path, url, AUCTION) as web, web.stream("GET", "/lots/a/events") as stream:
+    with (
+        serve("uvicorn web:api --fd={}", tmp_path, url, AUCTION) as web,
+        web.stream("GET", "/Auction/a/watch") as stream,
+    ):
 
         def bid(cents, key):
-            return web.post("/lots/a/bids", json={"bidder": "Zoë", "cents": cents}, headers={"Idempotency-Key": key})
+            body = {"bid": {"bidder": "Zoë", "cents": cents}}
+            return web.post("/Auction/a/bid", json=body, headers={"Idempotency-Key": key})
 
-        events = filter(None, stream.iter_lines())
+        events = (line for line in stream.iter_lines() if line.startswith("data:"))
         assert '"best":null' in next(events)
-        assert bid(500, "1").json() == bid(500, "1").json() == web.get("/lots/a").json()
+        assert bid(500, "1").json() == bid(500, "1").json() == web.get("/Auction/a/show").json()
         assert '{"bidder":"Zoë","cents":500}' in next(events)
-        assert bid(500, "2").json() == {"detail": {"minimum": 501}}
-        assert (bid(600, "1").status_code, bid(-1, "3").status_code) == (409, 422)
+        assert bid(500, "2").json()["attributes"] == {"minimum": 501}
+        assert (bid(600, "1").status_code, bid(-1, "3").status_code) == (422, 422)
 
 
 @pytest.mark.timeout(300)
