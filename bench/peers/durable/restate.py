@@ -13,7 +13,7 @@ from typing import Any
 import restate
 
 from peers.durable.common import System, free_port, held_step, process, python, until, when_ready
-from peers.restate_counter import Http
+from peers.http_client import Http
 
 JSON = "content-type: application/json"
 
