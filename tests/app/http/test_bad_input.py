@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import json
+import threading
 import tracemalloc
 
 from app.support.apps.http_app import allow_all, ran
 from app.support.event_loop import in_event_loop
 from app.support.web import problem, send_raw, shop, status_of
+from quorate.app.http import parsing
 
 JSON = {"Content-Type": "application/json"}
 LAMP = '{"item": {"sku": "lamp"}}'
@@ -34,6 +36,7 @@ async def test_what_is_not_exposed_does_not_exist():
             assert (await web.post(f"/Cart/a/{name}", json={})).status_code == 404
         for name in "signals/approved", "terminate", "resume", "entries", "follow", "signal", "start", "charge":
             assert (await web.post(f"/Checkout/a/{name}", json={})).status_code == 404
+        assert (await web.get("/Import/a/outputs/audit")).status_code == 404
 
 
 @in_event_loop
@@ -64,7 +67,7 @@ async def test_form_of_another_site_is_refused():
 
 @in_event_loop
 async def test_invalid_arguments_are_refused_with_their_field():
-    deep = 100_000 * "[" + 100_000 * "]"
+    deep = 60_000 * "[" + 60_000 * "]"
     cases = [
         ("add", "{}", "item"),
         ("add", '{"item": {}}', "item.sku"),
@@ -95,6 +98,9 @@ async def test_invalid_arguments_are_refused_with_their_field():
         for wait in "-1", "nan", "1e9", "301", "", "١":
             response = await web.get("/Checkout/a/result", params={"wait": wait})
             assert problem(response) == (422, "InvalidArgument", "wait")
+        for number in "-1", "1.0", "0x1", "1, 2", "", "9" * 5000:
+            response = await web.get("/Import/a/outputs/progress", headers={"Last-Event-ID": number})
+            assert problem(response) == (422, "InvalidArgument", "Last-Event-ID")
         response = await web.get("/Cart/a/search", params={"text": "", "colors": 1000 * "["})
         assert problem(response) == (422, "InvalidArgument", "colors")
 
@@ -104,6 +110,28 @@ async def test_brackets_in_text_and_wide_values_are_not_depth():
     async with shop() as web:
         body = json.dumps({"anything": [1000 * "[", '\\"' + 1000 * "{", 1000 * [[]]]})
         assert (await web.post("/Cart/a/weigh", content=body, headers=JSON)).status_code == 200
+
+
+@in_event_loop
+async def test_body_with_too_many_values_or_levels_is_not_parsed():
+    async with refusing_shop() as web:
+        for value in 100_000 * "[" + 100_000 * "]", json.dumps(100_000 * [0]):
+            response = await web.post("/Cart/a/weigh", content=f'{{"anything": {value}}}', headers=JSON)
+            assert problem(response) == (413, "TooLarge")
+
+
+@in_event_loop
+async def test_large_bodies_wait_within_a_bound_and_hold_up_no_small_one(monkeypatch):
+    monkeypatch.setattr(parsing, "WAITING_BODIES_MAX", 2)
+    may_read, parse = threading.Event(), parsing.parse_json
+    monkeypatch.setattr(parsing, "parse_json", lambda text: (len(text) < 100 or may_read.wait(40)) and parse(text))
+    async with shop() as web:
+        large = [asyncio.create_task(web.post("/Cart/a/weigh", json={"anything": 5000 * "a"})) for _ in range(3)]
+        [refused], _ = await asyncio.wait(large, return_when=asyncio.FIRST_COMPLETED)
+        assert problem(refused.result()) == (429, "Overloaded")
+        assert (await web.post("/Cart/a/weigh", json={})).status_code == 200
+        may_read.set()
+        assert sorted(response.status_code for response in await asyncio.gather(*large)) == [200, 200, 429]
 
 
 @in_event_loop

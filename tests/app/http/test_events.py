@@ -51,6 +51,50 @@ async def test_quiet_stream_opens_and_is_kept_alive(monkeypatch):
         assert [line async for line in lines if line.strip(":")] == ["data: {}", "event: end", "data: null"]
 
 
+@pytest.mark.parametrize("is_remote", [False, True], ids=["worker", "caller"])
+@in_event_loop
+async def test_output_resumes_behind_the_last_event_and_ends_with_204(is_remote):
+    path = "/Import/i1/outputs/progress"
+    async with shop(is_remote=is_remote) as web:
+        assert problem(await web.get(path)) == (404, "NoSuchRun")
+        await web.put("/Import/i1", json="a\n\nid: 9")
+        async with web.stream("GET", path) as response:
+            await web.post("/Import/i1/signals/text", json="stumble")
+            text = ""
+            async for chunk in response.aiter_text():
+                text += chunk
+                if "attempt" in text and not gates["i1"].is_set():
+                    gates["i1"].set()
+                    await web.post("/Import/i1/signals/text", json="end")
+        expected = [
+            (None, "1", {"sku": "a\n\nid: 9", "count": 1}),
+            (None, "2", {"sku": "attempt", "count": 1}),
+            ("retried", "3", {"numbers": [2]}),
+            (None, "4", {"sku": "attempt", "count": 2}),
+            (None, "5", {"sku": "end", "count": 1}),
+        ]
+        assert parse_events(text) == expected
+        assert parse_events((await web.get(f"{path}?after=1")).text) == expected[1:]
+        assert parse_events((await web.get(f"{path}?after=1", headers={"Last-Event-ID": "3"})).text) == expected[3:]
+        assert (await web.get(path, headers={"Last-Event-ID": "5"})).status_code == 204
+        assert problem(await web.get(path, headers={"Last-Event-ID": "6"})) == (422, "InvalidArgument")
+
+
+@in_event_loop
+async def test_output_that_a_restart_has_dropped_is_gone():
+    path = "/Import/i1/outputs/progress"
+    async with shop() as web:
+        await web.put("/Import/i1", json="first")
+        for text in "second", "restart", "end":
+            await web.post("/Import/i1/signals/text", json=text)
+        await web.get("/Import/i1/result?wait=30")
+        kept = parse_events((await web.get(path)).text)
+        assert [data["sku"] for _, _, data in kept] == ["again", "end"]
+        gone = await web.get(path, headers={"Last-Event-ID": "0"})
+        assert problem(gone) == (410, "Compacted")
+        assert parse_events((await web.get(path, params={"after": gone.json()["after"]})).text) == kept
+
+
 @in_event_loop
 async def test_streams_and_waits_share_a_bound_and_return_their_places():
     async def has_room():
@@ -94,7 +138,7 @@ def test_ten_thousand_streams_that_never_read_stay_within_a_bound():
                 reader, writer = await send_raw(web, "GET /shop/Cart/a/flood")
                 statuses.append(int((await reader.readline()).split()[1]))
                 if statuses[-1] == 200:
-                    stack.callback(writer.transport.abort)
+                    stack.callback(writer.close)
                 else:  # a process may have only 1,024 descriptors
                     writer.close()
             assert (statuses.count(200), statuses.count(429)) == (100, 9900)

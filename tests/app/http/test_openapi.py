@@ -13,9 +13,18 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from pydantic import BaseModel
 
 import quorate.app as q
-from app.support.apps.http_app import QUICK, Cart, Till, allow_all, app, create_api
+from app.support.apps.http_app import QUICK, Cart, Import, Till, allow_all, app, create_api
 from app.support.web import shop
 from quorate.app.http import router
+
+SCHEMATHESIS = """
+[parameters]
+"query.wait" = 0
+
+[[operations]]
+include-path = "/shop/Import/{id}/outputs/progress"
+parameters = { "path.id" = "done" }
+"""
 
 
 def checked(api):
@@ -91,12 +100,14 @@ def test_schemathesis_finds_no_server_error_and_no_response_that_breaks_the_sche
     options += " --phases=fuzzing" if examples < 100 else " --phases=coverage,fuzzing"
 
     async def main():
-        async with shop(expose=QUICK) as web:
+        async with shop(expose=[*QUICK, Import.progress]) as web:
+            await Import.at("done").start("end")
+            await Import.at("done").result()
             command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
             command += [str(web.base_url.join("/openapi.json")), *options.split()]
             return await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, capture_output=True, text=True)
 
-    (tmp_path / "schemathesis.toml").write_text('[parameters]\n"query.wait" = 0\n', encoding="utf-8")
+    (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS, encoding="utf-8")
     result = asyncio.run(main())
     assert result.returncode == 0, result.stdout + result.stderr
     assert re.search(r"Tested: +2\d\b", result.stdout), result.stdout

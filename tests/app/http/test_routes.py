@@ -241,6 +241,7 @@ async def test_anything_but_allow_refuses(caplog):
         for answer, expected in (  # noqa: B007
             (None, forbidden), (False, forbidden), (True, forbidden), ("anna", forbidden), (q.Allow, failed),
             (allow_all, forbidden), (lambda *_: q.Allow(""), failed),
+            (lambda *_: q.Allow("a", headers={"a": ["secret"]}), failed), (lambda *_: q.Allow("a", group=1), failed),
             (KeyError("secret"), failed), (Unpaid(), (402, "Unpaid")), (RequestTimeout("secret"), (503, "NotHappened")),
         ):  # fmt: skip
             for response in await web.post("/Cart/a/add", json=LAMP), await web.get("/Cart/a/quiet"):

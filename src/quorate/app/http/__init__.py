@@ -19,7 +19,7 @@ from quorate.app.http.endpoint import Authorize, Endpoint
 from quorate.app.http.events import Capacity
 from quorate.app.http.openapi import describe_route
 from quorate.app.http.operations import find_operations
-from quorate.app.http.parsing import RequestParser
+from quorate.app.http.parsing import BodyLimits, RequestParser
 from quorate.app.http.schemas import Schemas
 from quorate.errors import ConfigError
 
@@ -56,10 +56,10 @@ def router(
     for name, bound in ("max_body_bytes", max_body_bytes), ("max_streams", max_streams):
         if type(bound) is not int or bound < 1:
             raise ConfigError(f"invalid {name}={bound!r}: expected a whole number of at least 1")
-    seconds, capacity, schemas = to_seconds(timeout, "timeout"), Capacity(max_streams), Schemas(app)
-    routes = APIRouter()
+    seconds, capacity = to_seconds(timeout, "timeout"), Capacity(max_streams, "streams")
+    routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes)
     for operation in find_operations(app, expose):
-        parser = RequestParser(operation, schemas, max_body_bytes)
+        parser = RequestParser(operation, schemas, limits)
         endpoint = Endpoint(operation, parser, authorize, seconds, capacity)
         for verb in operation.verbs:
             routes.add_api_route(

@@ -19,6 +19,7 @@ from quorate.app.http.problems import Problem, problem_of
 from quorate.app.http.results import json_encoder
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import headers
+from quorate.app.workflows.outputs import Retried
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -181,6 +182,21 @@ class Endpoint:
 
         with self._capacity.hold() if parsed.wait else contextlib.nullcontext():
             return await until_disconnect(parsed.receive, wait())
+
+    async def _output(self, parsed: ParsedRequest, allow: Allow) -> Response:
+        run = self._target(parsed)
+
+        async def events() -> AsyncGenerator[bytes, None]:
+            with headers(**allow.headers or {}):
+                if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
+                    yield b""
+                async for number, item in run.events(self._operation.member, after=parsed.after):
+                    if isinstance(item, Retried):
+                        yield format_event(msgspec.json.encode(item), name="retried", number=number)
+                    else:
+                        yield format_event(self._encode(item), number=number)
+
+        return EventStream(events(), self._capacity, self._extensions)
 
 
 def _has_handler(request: Request, error: Exception) -> bool:

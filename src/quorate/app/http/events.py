@@ -30,16 +30,17 @@ _HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # th
 
 @final
 class Capacity:
-    """Counts the open streams and waits of a router."""
+    """Counts the requests of one kind that a router is serving."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, name: str) -> None:
         self._free = limit
+        self._name = name
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[None]:
         """Take a place for a block. Raises Problem if none is free."""
         if self._free < 1:
-            raise Problem("Overloaded", "too many streams are open: try again later")
+            raise Problem("Overloaded", f"too many {self._name} are open: try again later")
         self._free -= 1
         try:
             yield
@@ -76,8 +77,8 @@ def format_event(data: bytes, *, name: str = "", number: int | None = None) -> b
 class EventStream(Response):
     """Sends formatted events. The status is that of an early error, or 204 if there are no events.
 
-    The source may yield empty bytes first: then the status waits ``FIRST_EVENT_SECONDS`` from that moment, and until
-    then without a limit.
+    The source yields empty bytes to say that its first event may take long. The status then waits for that event only
+    for ``FIRST_EVENT_SECONDS``.
     """
 
     media_type = "text/event-stream"
@@ -109,7 +110,7 @@ class EventStream(Response):
 
     async def _forward(self, send: Send) -> None:
         pinging: asyncio.Task[None] | None = None
-        last = b""
+        problem: Problem | None = None
         try:
             async with contextlib.aclosing(self._events) as events:
                 async for event in events:
@@ -120,14 +121,14 @@ class EventStream(Response):
             raise
         except Exception as error:
             problem = problem_of(error, self._extensions)
-            if not self._has_started:
-                raise problem from None
-            last = format_event(problem.encode(self._extensions), name="problem")
         finally:
-            if pinging is not None:
-                pinging.cancel()
+            if pinging is not None and pinging.cancel():
+                await asyncio.wait([pinging])  # it may be sending the status
         if self._has_started:
+            last = b"" if problem is None else format_event(problem.encode(self._extensions), name="problem")
             await self._write(send, last, is_last=True)
+        elif problem is not None:
+            raise problem
 
     async def _ping(self, send: Send) -> None:
         await asyncio.sleep(FIRST_EVENT_SECONDS)
@@ -140,8 +141,8 @@ class EventStream(Response):
         async def write() -> None:
             async with self._writing:
                 if not self._has_started:
-                    self._has_started = True
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+                    self._has_started = True
                 await send({"type": "http.response.body", "body": data, "more_body": not is_last})
 
         try:

@@ -6,11 +6,12 @@ import inspect
 from collections.abc import Iterator
 from typing import Any, Final
 
-from quorate.app.http.operations import Discarded, Operation, RunStatus
+from quorate.app.http.operations import Operation, RunStatus
 from quorate.app.http.parsing import IDEMPOTENCY_KEY, WAIT_SECONDS_MAX, is_text
 from quorate.app.http.problems import MEDIA_TYPE, TYPES
 from quorate.app.http.schemas import Schema, Schemas
 from quorate.app.values.annotations import NO_DEFAULT
+from quorate.app.workflows.outputs import Retried
 from quorate.errors import ConfigError
 
 __all__ = ["describe_route"]
@@ -115,7 +116,7 @@ def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, 
     if operation.action == "stream":
         events.append(event("end", {"type": "null"}, "The stream has ended"))
     else:
-        events.append(event("retried", schemas.of(Discarded, "serialization"), "A step has started again"))
+        events.append(event("retried", schemas.of(Retried, "serialization"), "A step has started again"))
         responses[204] = {"description": "The run has ended, and has no further events"}
     content = {"text/event-stream": {"schema": {"anyOf": events}}}
     return {200: {"description": "Server-sent events", "content": content}, **responses}
@@ -124,7 +125,7 @@ def _events(operation: Operation, value: Schema, schemas: Schemas) -> dict[int, 
 def _failures(operation: Operation, verb: str, schemas: Schemas) -> dict[int, Schema]:
     """Describe the errors. Any method, middleware or ``authorize`` may raise any declared error."""
     types = [*_ALWAYS, *_OF_RUNS.get(operation.action, ()), *(() if verb == "GET" else ("TooLarge", "NotJson"))]
-    problem = schemas.add("Problem", _problem({**_TEXT, "enum": list(TYPES)}, field=_TEXT))
+    problem = schemas.add("Problem", _problem({**_TEXT, "enum": list(TYPES)}, field=_TEXT, after={"type": "integer"}))
     cases = [(*TYPES[name], problem) for name in types]
     exceptions = operation.definition.extensions.exceptions
     for cls, status in exceptions.statuses.items():

@@ -17,10 +17,11 @@ from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import Signal
 from quorate.app.workflows.journal import Status
+from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.program import Program
 from quorate.errors import ConfigError
 
-__all__ = ["Discarded", "Operation", "RunStatus", "find_operations"]
+__all__ = ["Operation", "RunStatus", "find_operations"]
 
 Action: TypeAlias = Kind | Literal["start", "status", "result", "cancel", "signal", "output"]
 
@@ -38,12 +39,6 @@ class RunStatus(msgspec.Struct, frozen=True):
     steps: int
     is_canceling: bool
     waits: tuple[str, ...]
-
-
-class Discarded(msgspec.Struct, frozen=True):
-    """The ids of earlier events that no longer count."""
-
-    numbers: list[int]
 
 
 @final
@@ -164,6 +159,9 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
             definition, "signal", f"signals/{member.name}", description, [Field("value", 0, member.type)],
             member=member, takes_idempotency_key=True,
         )  # fmt: skip
+    elif isinstance(member, Output) and _is_member(member, program):
+        description = "Follow an output until the run has ended."
+        yield Operation(definition, "output", f"outputs/{member.name}", description, (), member.type, member)
 
 
 def _is_member(member: Any, program: Program) -> bool:

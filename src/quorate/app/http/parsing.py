@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 from fastapi import Request
 from starlette.types import Receive
 
+from quorate.app.http.events import Capacity
 from quorate.app.http.operations import Operation
 from quorate.app.http.problems import Problem, invalid
 from quorate.app.http.schemas import Schemas
@@ -23,17 +26,25 @@ from quorate.app.values.json import InvalidField, parse_json, read_arguments, re
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.errors import InvalidArgument
 
-__all__ = ["IDEMPOTENCY_KEY", "WAIT_SECONDS_MAX", "ParsedRequest", "RequestParser", "is_text"]
+__all__ = ["IDEMPOTENCY_KEY", "WAIT_SECONDS_MAX", "BodyLimits", "ParsedRequest", "RequestParser", "is_text"]
+
+T = TypeVar("T")
+Fields: TypeAlias = dict[str, list[str]]
+"""The headers or the query of a request. A name may be repeated."""
 
 DEPTH_MAX: Final = 64
+INLINE_BYTES_MAX: Final = 4096
+WAITING_BODIES_MAX: Final = 128
 WAIT_SECONDS_MAX: Final = 300
 QUERY_FIELDS_MAX: Final = 1000
 EXPONENT_MAX: Final = 1000
 """Of a ``Decimal``. Rounding or printing 1e999999999 would block a worker."""
 IDEMPOTENCY_KEY: Final = re.compile(r'^(?:"((?:[ !#-\[\]-~]|\\["\\]){1,255})"|([!#-~][ -~]{0,254}))$')
 """A string of RFC 8941, or printable ASCII that does not begin with a quote."""
+_HEADERS: Final = {
+    name.lower().encode(): name for name in ("Content-Length", "Content-Type", "Idempotency-Key", "Last-Event-ID")
+}
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
-_STEPS: Final = {**dict.fromkeys(b"[{", 1), **dict.fromkeys(b"]}", -1)}
 
 
 class ParsedRequest(NamedTuple):
@@ -43,7 +54,7 @@ class ParsedRequest(NamedTuple):
     receive: Receive
     idempotency_key: str | None
     wait: int
-    after: int
+    after: int | None
 
 
 def is_text(annotation: Any, schemas: Schemas) -> bool:
@@ -53,13 +64,28 @@ def is_text(annotation: Any, schemas: Schemas) -> bool:
 
 
 @final
+class BodyLimits:
+    """The bounds on the bodies of one router.
+
+    Reading takes time and memory for each value: seconds for a megabyte of small ones. So long bodies are read in a
+    thread, one at a time, and the event loop goes on serving other requests.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size: Final = size
+        self.values: Final = max(size // 16, 65_536)
+        self.thread: Final = ThreadPoolExecutor(1, "quorate-http")
+        self.waiting: Final = Capacity(WAITING_BODIES_MAX, "large requests")
+
+
+@final
 class RequestParser:
     """Parses the requests for one operation."""
 
-    def __init__(self, operation: Operation, schemas: Schemas, body_bytes_max: int) -> None:
+    def __init__(self, operation: Operation, schemas: Schemas, limits: BodyLimits) -> None:
         definition, parameters = operation.definition, operation.parameters
         self._operation = operation
-        self._body_bytes_max = body_bytes_max
+        self._limits = limits
         self._key_name = operation.key_name
         self._is_text = {parameter.name: is_text(parameter.annotation, schemas) for parameter in parameters}
         self._is_key_text = is_text(definition.key_type, schemas)
@@ -67,24 +93,26 @@ class RequestParser:
     async def parse(self, request: Request) -> ParsedRequest:
         """Read a request. Raises Problem."""
         operation, query = self._operation, _parse_query(request.scope["query_string"])
-        try:
-            key = self._key(request, query) if self._key_name else None
-            values = self._values_in(query) if request.method == "GET" else self._values_of(await self._body(request))
-            arguments = dict(zip(self._is_text, read_arguments(operation, values), strict=True))
-        except InvalidField as error:
-            raise invalid(error.field, str(error)) from None
-        for name in values:
-            _check_numbers(arguments[name], name)
+        headers: Fields = {}
+        for header, text in request.scope["headers"]:
+            if header in _HEADERS:
+                headers.setdefault(_HEADERS[header], []).append(text.decode("latin-1"))
+        key = self._key(request, query) if self._key_name else None
+        if request.method == "GET":
+            arguments = await self._read(self._arguments_in, query, len(request.scope["query_string"]))
+        else:
+            body = await self._body(request, headers)
+            arguments = await self._read(self._arguments_of, body, len(body))
         call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
-        wait = after = 0
+        wait, after = 0, None
         if operation.action == "result":
-            wait = _number(query.get("wait", ()), "wait", WAIT_SECONDS_MAX)
+            wait = _number(query.get("wait", ()), "wait", WAIT_SECONDS_MAX) or 0
         elif operation.action == "output":  # a browser repeats the URL when it resumes, so the header counts first
-            last = request.headers.getlist("last-event-id")
+            last = headers.get("Last-Event-ID")
             after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
-        return ParsedRequest(call, request.receive, self._idempotency_key(request), wait, after)
+        return ParsedRequest(call, request.receive, self._idempotency_key(headers), wait, after)
 
-    def _key(self, request: Request, query: dict[str, list[str]]) -> Any:
+    def _key(self, request: Request, query: Fields) -> Any:
         name, definition = self._key_name, self._operation.definition
         text: str | None = request.path_params[name]
         other, raw_path = _single(query.get("key", ()), "key"), request.scope.get("raw_path") or b""
@@ -95,11 +123,10 @@ class RequestParser:
         if (text == "-") is (other is None):
             raise invalid(name, "give the key once: either in the path, or as ?key= with - in the path")
         key: Any = text if other is None else other
-        if definition.key_type is not str:
-            key = read_value(
-                _from_text(key, self._is_key_text, name), definition.key_type, self._operation.codec, name=name
-            )
         try:
+            if definition.key_type is not str:
+                value = _from_text(key, self._is_key_text, name)
+                key = read_value(value, definition.key_type, self._operation.codec, name=name)
             size = len(definition.encode_key(key))
         except InvalidArgument as error:
             raise invalid(name, str(error)) from None
@@ -107,37 +134,54 @@ class RequestParser:
             raise invalid(name, f"invalid id of {size} bytes: use 1 to {ID_BYTES_MAX}")
         return key
 
-    async def _body(self, request: Request) -> bytes:
+    async def _body(self, request: Request, headers: Fields) -> bytes:
         # A page of another site can send this type only if the host's CORS rules allow it.
-        types = request.headers.getlist("content-type")
+        types = headers.get("Content-Type", ())
         if len(types) != 1 or types[0].partition(";")[0].strip().lower() != "application/json":
             raise Problem("NotJson", "send this header also if the request has no body")
-        length = request.headers.get("content-length", "")
+        length = headers.get("Content-Length", [""])[0]
         size, chunks = int(length[:20]) if length.isdecimal() else 0, []
-        if size <= self._body_bytes_max:
+        if size <= self._limits.size:
             size = 0
             async for chunk in request.stream():
-                if (size := size + len(chunk)) > self._body_bytes_max:
+                if (size := size + len(chunk)) > self._limits.size:
                     break
                 chunks.append(chunk)
-        if size > self._body_bytes_max:
-            raise Problem("TooLarge", f"a body may have at most {self._body_bytes_max:,} bytes")
+        if size > self._limits.size:
+            raise Problem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
         return b"".join(chunks)
 
-    def _values_of(self, body: bytes) -> Any:
+    async def _read(self, read: Callable[[T], dict[str, Any]], source: T, size: int) -> dict[str, Any]:
+        if size <= INLINE_BYTES_MAX:
+            return read(source)
+        with self._limits.waiting.hold():
+            return await asyncio.get_running_loop().run_in_executor(self._limits.thread, read, source)
+
+    def _arguments_of(self, body: bytes) -> dict[str, Any]:
+        if len(body) > self._limits.values and _count_values(body) > self._limits.values:
+            raise Problem("TooLarge", f"a body may have at most {self._limits.values:,} values")
         if self._operation.takes_value:
             [name] = self._is_text
-            return {name: _parse(body or b"null", name)}
-        return _parse(body, "") if body else {}
+            return self._convert({name: _parse(body or b"null", name)})
+        return self._convert(_parse(body, "") if body else {})
 
-    def _values_in(self, query: dict[str, list[str]]) -> dict[str, Any]:
+    def _arguments_in(self, query: Fields) -> dict[str, Any]:
         """Return the arguments in a query. Its other parameters may be meant for the host."""
-        texts = {name: _single(query.get(name, ()), name) for name in self._is_text}
-        return {name: _from_text(text, self._is_text[name], name) for name, text in texts.items() if text is not None}
+        texts = {name: text for name in self._is_text if (text := _single(query.get(name, ()), name)) is not None}
+        return self._convert({name: _from_text(text, self._is_text[name], name) for name, text in texts.items()})
 
-    def _idempotency_key(self, request: Request) -> str | None:
+    def _convert(self, values: Any) -> dict[str, Any]:
+        try:
+            arguments = dict(zip(self._is_text, read_arguments(self._operation, values), strict=True))
+        except InvalidField as error:
+            raise invalid(error.field, str(error)) from None
+        for name in values:
+            _check_numbers(arguments[name], name)
+        return arguments
+
+    def _idempotency_key(self, headers: Fields) -> str | None:
         name, action = "Idempotency-Key", self._operation.action
-        text = _single(request.headers.getlist(name), name)
+        text = _single(headers.get(name, ()), name)
         if text is None or not (
             self._operation.takes_idempotency_key or action in ("call", "cast")
         ):  # safe to repeat anyway
@@ -149,8 +193,8 @@ class RequestParser:
         return match[2] or re.sub(r"\\(.)", r"\1", match[1])
 
 
-def _parse_query(text: bytes) -> dict[str, list[str]]:
-    query: dict[str, list[str]] = {}
+def _parse_query(text: bytes) -> Fields:
+    query: Fields = {}
     try:
         pairs = parse_qsl(text.decode(), True, errors="strict", max_num_fields=QUERY_FIELDS_MAX) if text else ()
     except ValueError:
@@ -170,11 +214,11 @@ def _single(texts: Sequence[str], name: str) -> str | None:
     return texts[0] if texts else None
 
 
-def _number(texts: Sequence[str], name: str, highest: int) -> int:
+def _number(texts: Sequence[str], name: str, highest: int) -> int | None:
     text = _single(texts, name)
     if text is not None and not (re.fullmatch(r"[0-9]{1,16}", text) and int(text) <= highest):
         raise invalid(name, f"invalid {name}: expected a whole number from 0 to {highest}")
-    return int(text or 0)
+    return None if text is None else int(text)
 
 
 def _from_text(text: str, is_text: bool, field: str) -> Any:
@@ -219,8 +263,16 @@ def _parts(value: Any) -> Iterator[Any]:
             pending += [getattr(part, one.name, None) for one in fields_of(type(part))]
 
 
+def _outside_strings(text: bytes) -> bytes:
+    return b"".join(text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+
+
 def _depth(text: bytes) -> int:
     """Return how deeply JSON is nested, without parsing it."""
-    outside_strings = b"".join(text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
-    step: Callable[[int], int] = _STEPS.__getitem__
-    return max(itertools.accumulate(map(step, outside_strings.translate(None, _NOT_BRACKETS))), default=0)
+    brackets = _outside_strings(text).translate(None, _NOT_BRACKETS)
+    return max(itertools.accumulate(1 if bracket in b"[{" else -1 for bracket in brackets), default=0)
+
+
+def _count_values(text: bytes) -> int:
+    """Return about how many values JSON has, without parsing it."""
+    return sum(map(_outside_strings(text).count, b",[{"))

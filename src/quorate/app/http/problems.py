@@ -48,7 +48,7 @@ TYPES: Final = {
     "Indeterminate": (504, "The request may or may not have taken effect"),
 }
 """The status and the title of each type of problem that is not a declared error."""
-_SHOWN: Final = (NoSuchRun, RunEnded, Canceled, WaitTimeout, Compacted, InvalidArgument)
+_SHOWN: Final = (NoSuchRun, RunEnded, Canceled, WaitTimeout, InvalidArgument)
 _HIDDEN: Final = (Overloaded, NotHappened, Indeterminate)
 
 _log = logging.getLogger("quorate.app")
@@ -99,10 +99,12 @@ def problem_of(error: Exception, extensions: Extensions) -> Problem:
             _log.warning("the attributes of %s cannot be sent as JSON: %s", name, failure)
             problem.members["attributes"] = {}
         return problem
+    if isinstance(error, Compacted) and error.first_available is not None:
+        return Problem("Compacted", str(error), after=error.first_available - 1)
     for cls in (*_SHOWN, *_HIDDEN):
         if isinstance(error, cls):
             return Problem(cls.__name__, str(error) if cls in _SHOWN else "")
     if isinstance(error, CallFailed):  # after an outage inside the method, a part of its work may be done
-        return Problem("Indeterminate" if error._is_outage else "Failed")
+        return Problem("NotHappened" if not error._has_run else "Indeterminate" if error._is_outage else "Failed")
     _log.error("an HTTP request has failed", exc_info=error)
     return Problem("NotHappened" if isinstance(error, ConfigError) else "Failed")  # the app is not running here

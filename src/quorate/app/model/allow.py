@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, final
 
+from quorate.app.model import context
 from quorate.errors import InvalidArgument
 
 __all__ = ["Allow", "HttpCall"]
@@ -34,7 +35,7 @@ class Allow:
     * ``headers``: travel with the call, as those of :func:`headers` do.
     * ``group``, ``priority``: the options of ``start``, if the request starts a run.
 
-    Raises InvalidArgument unless ``principal`` is text that is not empty.
+    Raises InvalidArgument for an empty principal or a value of the wrong type, and LimitExceeded for long headers.
     """
 
     principal: str
@@ -46,3 +47,10 @@ class Allow:
     def __post_init__(self) -> None:
         if not (isinstance(self.principal, str) and self.principal):
             raise InvalidArgument(f"invalid principal {self.principal!r}: expected text that is not empty")
+        if not isinstance(self.group, str | None) or not isinstance(self.priority, int | None):
+            raise InvalidArgument(
+                f"invalid group={self.group!r} or priority={self.priority!r}: expected text and an int"
+            )
+        if self.headers:
+            with context.headers(**self.headers):  # a mistake is the server's, so it must not look like a bad request
+                pass

@@ -231,10 +231,45 @@ class Checkout(q.Workflow[Item, str]):
         raise KeyError("secret")
 
 
+@app.workflow(slots=4)
+class Import(q.Workflow[str, None]):
+    """Emits its input, and then each text that it is sent. Some texts are also commands."""
+
+    text = q.Signal(str)
+    progress = q.Output(Item)
+    audit = q.Output(str)
+
+    async def run(self, text: str) -> None:
+        await self.progress.emit(Item(text))
+        while text != "end":
+            text = await self.text.wait()
+            if text == "restart":
+                self.restart("again")
+            await (self.stumble() if text == "stumble" else self.progress.emit(Item(text)))
+
+    @q.step(retry=q.Retry(pause=0.01))
+    async def stumble(self) -> None:
+        await self.progress.emit(Item("attempt", q.attempt()))
+        if q.attempt() == 1:
+            await gates.setdefault(self.id, asyncio.Event()).wait()
+            raise OSError
+
+
 QUICK = [Cart.add, Cart.show, Cart.search, Cart.lookup, Cart.echo, Cart.register, Cart.weigh, Cart.touch, Cart.headers]
 QUICK += [Cart.count, Table.show, Till.total, Checkout, Checkout.paid]
 """These answer at once, have no bugs, and return no tuples, which schemathesis 4.32 cannot check in responses."""
-EXPOSED = [*QUICK, Seat.show, Cart.fail, Cart.slow_call, Cart.slow_read, Cart.quiet, Cart.flood]
+EXPOSED = [
+    *QUICK,
+    Import,
+    Import.text,
+    Import.progress,
+    Seat.show,
+    Cart.fail,
+    Cart.slow_call,
+    Cart.slow_read,
+    Cart.quiet,
+    Cart.flood,
+]
 
 
 async def allow_all(request, call):
