@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from fastapi import Body, FastAPI, Header, Request
+from pydantic import BaseModel
 
 import quorate.app as q
 from common.processes import BENCH
@@ -34,8 +35,15 @@ from quorate.testing import ProcessCluster
 
 TIMEOUT = 60.0
 LOADS = {"one caller": 1, f"{CALLERS} callers": CALLERS}
+BODIES = {"add": '{"amount": 1}', "add_item": '{"item": {"sku": "lamp", "count": 1}}'}
+RATIOS = [("router", "by hand"), ("router with a model", "by hand with a model"), ("router", "Restate")]
 
 app = q.App("increments")
+
+
+class Item(BaseModel):
+    sku: str
+    count: int
 
 
 @app.sharded(slots=64)
@@ -45,6 +53,10 @@ class Counter(q.Component[str]):
         total = await self.state.get(int, default=0) + amount
         await self.state.put(total)
         return total
+
+    @q.call(idempotent=True)
+    async def add_item(self, item: Item) -> int:
+        return await self.add(item.count)
 
 
 @contextlib.asynccontextmanager
@@ -61,9 +73,18 @@ async def by_hand(key: str, amount: Annotated[int, Body(embed=True)], idempotenc
     return await Counter.at(key, timeout=TIMEOUT, idempotency_key=idempotency_key).add(amount)
 
 
+async def item_by_hand(
+    key: str, item: Annotated[Item, Body(embed=True)], idempotency_key: Annotated[str, Header()]
+) -> int:
+    return await Counter.at(key, timeout=TIMEOUT, idempotency_key=idempotency_key).add_item(item)
+
+
 api = FastAPI(lifespan=lifespan)
-api.post("/hand/Counter/{key}/add")(by_hand)  # first, so that it has the faster look-up
-api.include_router(router(app, expose=[Counter.add], authorize=authorize, timeout=TIMEOUT), prefix="/router")
+api.post("/hand/Counter/{key}/add")(by_hand)  # first, so that these have the faster look-up
+api.post("/hand/Counter/{key}/add_item")(item_by_hand)
+api.include_router(
+    router(app, expose=[Counter.add, Counter.add_item], authorize=authorize, timeout=TIMEOUT), prefix="/router"
+)
 
 
 async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
@@ -77,14 +98,18 @@ async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
         stack.callback(stack.enter_context(server).terminate)
         client = Http(folder / "web")
 
-        def poster(prefix: str) -> Callable[[str], Awaitable[Any]]:
+        def poster(prefix: str, method: str) -> Callable[[str], Awaitable[Any]]:
             return lambda key: client.post(
-                f"/{prefix}/Counter/{prefix}{key}/add",
+                f"/{prefix}/Counter/{prefix}{method}{key}/{method}",
                 f"idempotency-key: {uuid.uuid4()}\r\ncontent-type: application/json",
-                '{"amount": 1}',
+                BODIES[method],
             )
 
-        systems = {"router": poster("router"), "by hand": poster("hand")}
+        systems = {"router": poster("router", "add"), "by hand": poster("hand", "add")}
+        systems |= {
+            "router with a model": poster("router", "add_item"),
+            "by hand with a model": poster("hand", "add_item"),
+        }
         await when_ready(lambda: systems["router"]("first"))
         if options.restate:
             serve = importlib.import_module("peers.restate_counter").serve  # needs the SDK of Restate
@@ -104,8 +129,8 @@ async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
-    parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--rounds", type=int, default=16)
+    parser.add_argument("--seconds", type=float, default=0.5, help="length of each measurement")
     options = parser.parse_args()
     if options.restate:
         isolate_network()  # Restate looks for updates even without telemetry
@@ -116,7 +141,7 @@ def main() -> None:
     print("| stored calls a second, and their ratios | median | range |\n|---|---:|---:|")
     for name in sorted(rounds[0]):
         print_row(name, [rates[name] for rates in rounds], ",.0f")
-    for other in ["by hand", "Restate"] if options.restate else ["by hand"]:
+    for name, other in RATIOS if options.restate else RATIOS[:-1]:
         for load in LOADS:
-            ratios = [rates[f"router, {load}"] / rates[f"{other}, {load}"] for rates in rounds]
-            print_row(f"router / {other}, {load}", ratios, ".2f")
+            ratios = [rates[f"{name}, {load}"] / rates[f"{other}, {load}"] for rates in rounds]
+            print_row(f"{name} / {other}, {load}", ratios, ".2f")

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import subprocess
 import sys
+from urllib.parse import quote
 from uuid import uuid4
 
 import pytest
@@ -73,7 +74,7 @@ async def test_query_has_text_as_it_is_and_other_types_as_json():
 async def test_every_key_can_be_reached():
     async with shop() as web:
         for key in "", "-", "..", "a/b", "a\r\nb", "%2F", "Zoë ?#":
-            assert (await web.get("/Cart/-/show", params={"key": key})).json() == [key, 0]
+            assert (await web.get(f"/Cart/-/show?key={quote(key)}")).json() == [key, 0]
         assert (await web.get("/Cart/Zo%C3%AB%20%252F%0A/show")).json() == ["Zoë %2F\n", 0]
         assert (await web.get("/Table/-17/show")).json() == -17
         assert (await web.get('/Seat/["a",1]/show')).json() == ["a", 1]

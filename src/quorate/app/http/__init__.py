@@ -15,8 +15,8 @@ from collections.abc import Iterable
 
 from quorate.app.application import App
 from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.http.endpoint import Authorize, Endpoint
-from quorate.app.http.events import Capacity
+from quorate.app.http.endpoint import Authorize, RouteHandler
+from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route
 from quorate.app.http.operations import find_operations
 from quorate.app.http.parsing import BodyLimits, RequestParser
@@ -56,11 +56,11 @@ def router(
     for name, bound in ("max_body_bytes", max_body_bytes), ("max_streams", max_streams):
         if type(bound) is not int or bound < 1:
             raise ConfigError(f"invalid {name}={bound!r}: expected a whole number of at least 1")
-    seconds, capacity = to_seconds(timeout, "timeout"), Capacity(max_streams, "streams")
+    seconds, streams = to_seconds(timeout, "timeout"), RequestCounter(max_streams, "streams")
     routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes)
     for operation in find_operations(app, expose):
         parser = RequestParser(operation, schemas, limits)
-        endpoint = Endpoint(operation, parser, authorize, seconds, capacity)
+        endpoint = RouteHandler(operation, parser, authorize, seconds, streams)
         for verb in operation.verbs:
             routes.add_api_route(
                 operation.path,

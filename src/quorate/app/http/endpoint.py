@@ -12,10 +12,10 @@ from fastapi import Request, Response
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect
 
-from quorate.app.http.events import Capacity, EventStream, format_event, until_disconnect
+from quorate.app.http.events import EventStream, RequestCounter, format_event, until_disconnect
 from quorate.app.http.operations import Operation, RunStatus
 from quorate.app.http.parsing import ParsedRequest, RequestParser
-from quorate.app.http.problems import Problem, problem_of
+from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.http.results import json_encoder
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import headers
@@ -25,13 +25,14 @@ from quorate.errors import (
     InvalidArgument,
     LimitExceeded,
     Moved,
+    NoSuchRun,
     NotHappened,
     Overloaded,
     RequestTimeout,
     Unreachable,
 )
 
-__all__ = ["Authorize", "Endpoint"]
+__all__ = ["Authorize", "RouteHandler"]
 
 Authorize: TypeAlias = Callable[[Request, HttpCall], Awaitable[Allow | None] | Allow | None]
 
@@ -41,18 +42,18 @@ _JSON: Final = "application/json"
 
 
 @final
-class Endpoint:
+class RouteHandler:
     """The handler of an operation's routes."""
 
     def __init__(
-        self, operation: Operation, parser: RequestParser, authorize: Authorize, timeout: float, capacity: Capacity
+        self, operation: Operation, parser: RequestParser, authorize: Authorize, timeout: float, streams: RequestCounter
     ) -> None:
         self._operation = operation
         self._parser = parser
         self._authorize = authorize
         self._is_async = any(map(inspect.iscoroutinefunction, (authorize, type(authorize).__call__)))
         self._timeout = timeout
-        self._capacity = capacity
+        self._streams = streams
         self._extensions = operation.definition.extensions
         self._at: Callable[..., Any] = (operation.program or operation.definition).cls.at
         self._encode = json_encoder(operation.result, self._extensions.codec)
@@ -101,14 +102,14 @@ class Endpoint:
             self._operation.definition.warn_once(text)
         if inspect.iscoroutine(answer):
             answer.close()
-        raise Problem("Forbidden")
+        raise HttpProblem("Forbidden")
 
     def _problem_of_authorize(self, error: Exception) -> Exception:
         """Return the problem for an error of ``authorize``, which says nothing about the call that was asked for."""
-        if isinstance(error, Problem) or self._extensions.exceptions.declared_class(error) is not None:
+        if isinstance(error, HttpProblem) or self._extensions.exceptions.declared_class(error) is not None:
             return error
         if isinstance(error, (NotHappened, Indeterminate)):
-            return Problem("Overloaded" if isinstance(error, Overloaded) else "NotHappened")
+            return HttpProblem("Overloaded" if isinstance(error, Overloaded) else "NotHappened")
         failure = RuntimeError("authorize has raised an error")
         failure.__cause__ = error
         return failure
@@ -142,19 +143,21 @@ class Endpoint:
                         yield format_event(self._encode(value))
             yield format_event(b"null", name="end")  # without it, a browser would start the stream again
 
-        return EventStream(events(), self._capacity, self._extensions)
+        return EventStream(events(), self._streams, self._extensions)
 
     # Workflows
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
         options = {"group": allow.group, "priority": allow.priority}
-        starting = self._target(parsed).start(
-            parsed.call.arguments["input"], **{name: value for name, value in options.items() if value is not None}
-        )
+        run, given = self._target(parsed), {name: value for name, value in options.items() if value is not None}
+        try:
+            starting = run.start(parsed.call.arguments["input"], **given)
+        except InvalidArgument as error:
+            raise RuntimeError("authorize has returned an invalid group or priority") from error
         try:
             await _store(starting)
         except InvalidArgument:  # the input is valid; the text would tell how the first one differs
-            raise Problem("AnotherInput", "use a new id for a new run") from None
+            raise HttpProblem("AnotherInput", "use a new id for a new run") from None
         return Response(status_code=202)
 
     async def _signal(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -180,8 +183,13 @@ class Endpoint:
                 return _status_response(status, 202)
             return Response(self._encode(await run.result(timeout=self._timeout)), media_type=_JSON)
 
-        with self._capacity.hold() if parsed.wait else contextlib.nullcontext():
-            return await until_disconnect(parsed.receive, wait())
+        try:
+            with self._streams.hold() if parsed.wait else contextlib.nullcontext():
+                return await until_disconnect(parsed.receive, wait())
+        except NoSuchRun:
+            raise
+        except InvalidArgument as error:  # no fault of the request
+            raise RuntimeError("the result of a run does not fit its type in this process") from error
 
     async def _output(self, parsed: ParsedRequest, allow: Allow) -> Response:
         run = self._target(parsed)
@@ -196,13 +204,13 @@ class Endpoint:
                     else:
                         yield format_event(self._encode(item), number=number)
 
-        return EventStream(events(), self._capacity, self._extensions)
+        return EventStream(events(), self._streams, self._extensions)
 
 
 def _has_handler(request: Request, error: Exception) -> bool:
     """Return whether the host answers an error itself, as it does for ``HTTPException``."""
     handlers = getattr(request.app, "exception_handlers", ())
-    return not isinstance(error, Problem) and any(
+    return not isinstance(error, HttpProblem) and any(
         cls in handlers for cls in type(error).__mro__ if cls is not Exception
     )
 
@@ -217,7 +225,7 @@ async def _store(request: Awaitable[None]) -> None:
     try:
         await request
     except LimitExceeded:
-        raise Problem("TooLarge", "the store has no room for this value") from None
+        raise HttpProblem("TooLarge", "the store has no room for this value") from None
 
 
 def _status_response(status: object, code: int) -> Response:

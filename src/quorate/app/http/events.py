@@ -11,11 +11,11 @@ from fastapi import Response
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
-from quorate.app.http.problems import Problem, problem_of
+from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.model.extensions import Extensions
 from quorate.app.transport.waiting import wait_for
 
-__all__ = ["Capacity", "EventStream", "format_event", "until_disconnect"]
+__all__ = ["EventStream", "RequestCounter", "format_event", "until_disconnect"]
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ _HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # th
 
 
 @final
-class Capacity:
+class RequestCounter:
     """Counts the requests of one kind that a router is serving."""
 
     def __init__(self, limit: int, name: str) -> None:
@@ -38,9 +38,9 @@ class Capacity:
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[None]:
-        """Take a place for a block. Raises Problem if none is free."""
+        """Take a place for a block. Raises HttpProblem if none is free."""
         if self._free < 1:
-            raise Problem("Overloaded", f"too many {self._name} are open: try again later")
+            raise HttpProblem("Overloaded", f"too many {self._name} are open: try again later")
         self._free -= 1
         try:
             yield
@@ -83,11 +83,11 @@ class EventStream(Response):
 
     media_type = "text/event-stream"
 
-    def __init__(self, events: AsyncGenerator[bytes, None], capacity: Capacity, extensions: Extensions) -> None:
+    def __init__(self, events: AsyncGenerator[bytes, None], streams: RequestCounter, extensions: Extensions) -> None:
         self.status_code, self.background = 200, None
         self.init_headers(_HEADERS)
         self._events = events
-        self._capacity = capacity
+        self._streams = streams
         self._extensions = extensions
         self._has_started = False
         self._writing = asyncio.Lock()
@@ -96,12 +96,12 @@ class EventStream(Response):
         """Serve the stream until it ends, fails or loses its client."""
         other: Response | None = None
         try:
-            with self._capacity.hold():
+            with self._streams.hold():
                 await until_disconnect(receive, self._forward(send))
             other = None if self._has_started else Response(status_code=204)
         except ClientDisconnect:
             other = None if self._has_started else Response(status_code=499)
-        except Problem as problem:
+        except HttpProblem as problem:
             other = problem.response(self._extensions)
         if other is not None:
             await other(scope, receive, send)
@@ -110,7 +110,7 @@ class EventStream(Response):
 
     async def _forward(self, send: Send) -> None:
         pinging: asyncio.Task[None] | None = None
-        problem: Problem | None = None
+        problem: HttpProblem | None = None
         try:
             async with contextlib.aclosing(self._events) as events:
                 async for event in events:

@@ -16,9 +16,9 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 from fastapi import Request
 from starlette.types import Receive
 
-from quorate.app.http.events import Capacity
+from quorate.app.http.events import RequestCounter
 from quorate.app.http.operations import Operation
-from quorate.app.http.problems import Problem, invalid
+from quorate.app.http.problems import HttpProblem, invalid
 from quorate.app.http.schemas import Schemas
 from quorate.app.model.allow import HttpCall
 from quorate.app.values.annotations import fields_of, is_record
@@ -75,7 +75,7 @@ class BodyLimits:
         self.size: Final = size
         self.values: Final = max(size // 16, 65_536)
         self.thread: Final = ThreadPoolExecutor(1, "quorate-http")
-        self.waiting: Final = Capacity(WAITING_BODIES_MAX, "large requests")
+        self.waiting: Final = RequestCounter(WAITING_BODIES_MAX, "large requests")
 
 
 @final
@@ -91,7 +91,7 @@ class RequestParser:
         self._is_key_text = is_text(definition.key_type, schemas)
 
     async def parse(self, request: Request) -> ParsedRequest:
-        """Read a request. Raises Problem."""
+        """Read a request. Raises HttpProblem."""
         operation, query = self._operation, _parse_query(request.scope["query_string"])
         headers: Fields = {}
         for header, text in request.scope["headers"]:
@@ -138,7 +138,7 @@ class RequestParser:
         # A page of another site can send this type only if the host's CORS rules allow it.
         types = headers.get("Content-Type", ())
         if len(types) != 1 or types[0].partition(";")[0].strip().lower() != "application/json":
-            raise Problem("NotJson", "send this header also if the request has no body")
+            raise HttpProblem("NotJson", "send this header also if the request has no body")
         length = headers.get("Content-Length", [""])[0]
         size, chunks = int(length[:20]) if length.isdecimal() else 0, []
         if size <= self._limits.size:
@@ -148,7 +148,7 @@ class RequestParser:
                     break
                 chunks.append(chunk)
         if size > self._limits.size:
-            raise Problem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
+            raise HttpProblem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
         return b"".join(chunks)
 
     async def _read(self, read: Callable[[T], dict[str, Any]], source: T, size: int) -> dict[str, Any]:
@@ -159,7 +159,7 @@ class RequestParser:
 
     def _arguments_of(self, body: bytes) -> dict[str, Any]:
         if len(body) > self._limits.values and _count_values(body) > self._limits.values:
-            raise Problem("TooLarge", f"a body may have at most {self._limits.values:,} values")
+            raise HttpProblem("TooLarge", f"a body may have at most {self._limits.values:,} values")
         if self._operation.takes_value:
             [name] = self._is_text
             return self._convert({name: _parse(body or b"null", name)})

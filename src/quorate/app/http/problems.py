@@ -27,7 +27,7 @@ from quorate.errors import (
     WaitTimeout,
 )
 
-__all__ = ["MEDIA_TYPE", "TYPES", "Problem", "invalid", "problem_of"]
+__all__ = ["MEDIA_TYPE", "TYPES", "HttpProblem", "invalid", "problem_of"]
 
 MEDIA_TYPE: Final = "application/problem+json"
 DETAIL_CHARACTERS_MAX: Final = 1000
@@ -55,7 +55,7 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
-class Problem(Exception):
+class HttpProblem(Exception):
     """The answer to a request that has failed. ``members`` are added to its JSON object."""
 
     def __init__(self, type: str, detail: str = "", **members: Any) -> None:
@@ -73,9 +73,9 @@ class Problem(Exception):
         return Response(self.encode(extensions), status, headers, MEDIA_TYPE)
 
 
-def invalid(field: str, detail: str) -> Problem:
+def invalid(field: str, detail: str) -> HttpProblem:
     """Return the problem of an invalid argument, parameter or header."""
-    return Problem("InvalidArgument", detail, field=_shortened(field))
+    return HttpProblem("InvalidArgument", detail, field=_shortened(field))
 
 
 def _shortened(text: str) -> str:
@@ -84,15 +84,15 @@ def _shortened(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def problem_of(error: Exception, extensions: Extensions) -> Problem:
+def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
     """Return the problem for an error of a call. Logs an error that no worker has logged."""
-    if isinstance(error, Problem):
+    if isinstance(error, HttpProblem):
         return error
     exceptions = extensions.exceptions
     if (declared := exceptions.declared_class(error)) is not None:
         name, status = declared.__name__, exceptions.statuses[declared]
         attributes = {key: value for key, value in exceptions.attributes_of(error).items() if not key.startswith("_")}
-        problem = Problem(name, exceptions.text_of(error), title=name, status=status, attributes=attributes)
+        problem = HttpProblem(name, exceptions.text_of(error), title=name, status=status, attributes=attributes)
         try:
             problem.encode(extensions)
         except (TypeError, ValueError) as failure:
@@ -100,11 +100,11 @@ def problem_of(error: Exception, extensions: Extensions) -> Problem:
             problem.members["attributes"] = {}
         return problem
     if isinstance(error, Compacted) and error.first_available is not None:
-        return Problem("Compacted", str(error), after=error.first_available - 1)
+        return HttpProblem("Compacted", str(error), after=error.first_available - 1)
     for cls in (*_SHOWN, *_HIDDEN):
         if isinstance(error, cls):
-            return Problem(cls.__name__, str(error) if cls in _SHOWN else "")
+            return HttpProblem(cls.__name__, str(error) if cls in _SHOWN else "")
     if isinstance(error, CallFailed):  # after an outage inside the method, a part of its work may be done
-        return Problem("NotHappened" if not error._has_run else "Indeterminate" if error._is_outage else "Failed")
+        return HttpProblem("NotHappened" if not error._has_run else "Indeterminate" if error._is_outage else "Failed")
     _log.error("an HTTP request has failed", exc_info=error)
-    return Problem("NotHappened" if isinstance(error, ConfigError) else "Failed")  # the app is not running here
+    return HttpProblem("NotHappened" if isinstance(error, ConfigError) else "Failed")  # the app is not running here
