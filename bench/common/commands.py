@@ -53,6 +53,7 @@ SUBJECTS = {
         "peers": ("peers.harness.runner:main", "a cluster next to etcd, ZooKeeper, Consul, Redis and PySyncObj"),
         "through": ("peers.through:main", "Quorate over ZooKeeper, etcd or Consul, next to their own clients"),
         "stored-state": ("peers.stored_state:main", "stored increments, hot keys, messages and maps, next to Restate"),
+        "http": ("peers.http_routes:main", "stored calls through the router, next to a route by hand and Restate"),
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },

@@ -26,6 +26,7 @@ except ImportError as error:
 
 from quorate.app.application import App
 from quorate.app.jobs.job import Run
+from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.component import Component
 from quorate.app.model.context import headers
 from quorate.app.model.extensions import CallInfo, Proceed
@@ -47,12 +48,14 @@ from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
 __all__ = [
+    "Allow",
     "App",
     "CallInfo",
     "Canceled",
     "Component",
     "Feed",
     "GiveUp",
+    "HttpCall",
     "Index",
     "IndexNotReady",
     "IndexStore",

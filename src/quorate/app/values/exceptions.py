@@ -104,16 +104,33 @@ class Exceptions:
         self._tracebacks: Counter[str] = Counter()
         self._classes: dict[str, type[Exception]] = {}
         self._plain_attributes: set[tuple[type, str]] = set()
-        self._types_of: Callable[..., dict[str, Any]] = functools.cache(_attribute_types)
+        self.types_of: Final[Callable[..., dict[str, Any]]] = functools.cache(_attribute_types)
+        self.statuses: Final[dict[type, int]] = {}
+        """The HTTP status of each declared class."""
 
-    def declare(self, cls: type[Exception]) -> None:
+    def declare(self, cls: type[Exception], status: int | None = None) -> None:
         """Add a class. Raises ConfigError."""
         if not (isinstance(cls, type) and issubclass(cls, Exception)) or issubclass(cls, QuorateError):
             raise ConfigError(
                 f"@app.error cannot declare {cls!r}: expected a subclass of Exception, not of QuorateError"
             )
+        if status is not None and not (isinstance(status, int) and 400 <= status <= 599):
+            raise ConfigError(f"{cls.__name__} has an invalid status={status!r}: expected a number from 400 to 599")
         if self._classes.setdefault(cls.__name__, cls) is not cls:
             raise ConfigError(f"the app has an error {cls.__name__} already: rename one of them")
+        inherited = (self.statuses[base] for base in cls.__mro__ if base in self.statuses)
+        self.statuses[cls] = int(status or next(inherited, 409))
+
+    def declared_class(self, error: BaseException) -> type | None:
+        """Return the nearest declared class of an exception, if it has one."""
+        return next((cls for cls in type(error).__mro__ if cls in self.statuses), None)
+
+    @staticmethod
+    def attributes_of(error: BaseException) -> dict[str, Any]:
+        """Return the attributes of an exception, including its slots."""
+        members = [member for cls in type(error).__mro__ for member in vars(cls).values()]
+        slots = [member.__name__ for member in members if _is_slot(member, error)]
+        return {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
 
     def capture(self, error: BaseException, where: str, *, has_caller: bool = False) -> CallFailed:
         """Return the failure for an exception of user code, and log it unless it is declared and has a caller.
@@ -158,9 +175,7 @@ class Exceptions:
         names = [cls.__name__ for cls in type(error).__mro__ if self._classes.get(cls.__name__) is cls]
         if not names:
             return b""
-        members = [member for cls in type(error).__mro__ for member in vars(cls).values()]
-        slots = [member.__name__ for member in members if _is_slot(member, error)]
-        attributes = {name: getattr(error, name) for name in (*slots, *vars(error)) if hasattr(error, name)}
+        attributes = self.attributes_of(error)
         try:
             hints = self._find_hints(self._classes[names[0]], error.args, attributes)
             data = self._codec.encode(([*names, *hints], error.args, attributes))
@@ -178,7 +193,7 @@ class Exceptions:
         The source is another annotated name of the class, or ``module:class``. Hints are sent in the list of class
         names, where callers of Quorate 0.2 ignore them.
         """
-        types = self._types_of(cls)
+        types = self.types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):
             if type(value) in SCALARS and name in attributes and types.get(name, Any) in (Any, type(value)):
                 continue
@@ -221,7 +236,7 @@ class Exceptions:
         while inspect.isfunction(base.__new__):  # a __new__ written in Python may need arguments
             base = base.__base__
         error: Exception = base.__new__(cls)
-        types = self._types_of(cls)
+        types = self.types_of(cls)
         values: dict[str, Any] = {}
 
         def decode(name: str, data: msgspec.Raw) -> Any:

@@ -173,13 +173,16 @@ def _unique(pairs: Sequence[tuple[Any, Any]]) -> dict[Any, Any]:
     return members
 
 
+_decode_json: Final = json.JSONDecoder(parse_float=Number, object_pairs_hook=_unique).decode
+
+
 def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
     """Parse JSON in any Unicode encoding, with or without a byte order mark. Raises InvalidArgument.
 
     A number that is not an integer becomes a :class:`Number`. With ``is_shell``, the error shows a shell's quotes.
     """
     try:
-        return json.loads(text, parse_float=Number, object_pairs_hook=_unique)
+        return _decode_json(text.decode(json.detect_encoding(text), "surrogatepass"))
     except InvalidArgument:
         raise
     except (ValueError, RecursionError) as error:
@@ -232,6 +235,10 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
 
     With ``is_shell``, hints show a shell's quotes. Without it, text for ``bytes`` is Base64, as in a JSON schema.
     """
+    if type(value) is annotation and (
+        (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
+    ):
+        return value  # fast path
     try:
         return _Reader(annotation, codec, name, is_shell).read(value)
     except RecursionError:
