@@ -26,6 +26,8 @@ except ImportError as error:
 
 from quorate.app.application import App
 from quorate.app.jobs.job import Run
+from quorate.app.limits.limit import Limit, Rate
+from quorate.app.limits.records import LimitStatus
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.component import Component
 from quorate.app.model.context import headers
@@ -59,10 +61,13 @@ __all__ = [
     "Index",
     "IndexNotReady",
     "IndexStore",
+    "Limit",
+    "LimitStatus",
     "Listing",
     "NoSuchRun",
     "Output",
     "Proceed",
+    "Rate",
     "Retried",
     "Retry",
     "RetryAfter",

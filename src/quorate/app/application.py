@@ -22,6 +22,7 @@ from quorate.app.jobs.control import JobControl
 from quorate.app.jobs.job import Job, create_job
 from quorate.app.jobs.record import JobPolicy, Missed, Overlap, Record, create_policy
 from quorate.app.jobs.schedule import Cron, Every, Schedule
+from quorate.app.limits.limit import Limit, Rate
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware
@@ -93,6 +94,7 @@ class App:
         self.definitions: dict[str, Definition] = {}
         self.subscriptions: list[Subscription] = []
         self.jobs: dict[str, Job] = {}
+        self.limits: dict[str, Limit] = {}
         self.lifespans: list[Lifespan] = []
         self.extensions = Extensions()
         self._statistics = CallStatistics()
@@ -235,6 +237,28 @@ class App:
         if cls is None:
             return functools.partial(self.error, status=status)
         self.extensions.exceptions.declare(cls, status)
+    def limit(
+        self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None
+    ) -> Limit:
+        """Declare a limit for all workers together, for ``@q.step(limit=)``, ``@app.workflow(limit=)`` and ``acquire()``.
+
+        * ``name``: the name under which its queue is stored.
+        * ``concurrency``: how many holders it has at a time.
+        * ``per_group``: how many of them belong to one group.
+        * ``rate``: how many may start in any window of time; see :class:`~quorate.app.Rate`.
+
+        While versions of the program disagree, the stricter value holds. Raises ConfigError without any bound.
+        """
+        limit = Limit(self._declarer, name, concurrency, per_group, rate)
+        if name in self.limits:
+            raise ConfigError(f"the app {self.name} has a limit {name} already: use that one, or another name")
+        self._define(limit.definition)
+        self.limits[name] = limit
+        return limit
+
+    def error(self, cls: E, /) -> E:
+        """Declare an exception that callers receive with its own class and attributes. Workers do not log it."""
+        self.extensions.exceptions.declare(cls)
         return cls
 
     def codec(self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:

@@ -39,10 +39,12 @@ from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
 from quorate.app.jobs.scheduler import JobScheduler
+from quorate.app.limits.desk import Desks
+from quorate.app.limits.limit import Limit, open_desks, retired_limits
 from quorate.app.model.clock import Clock
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
-from quorate.app.model.definition import Definition
+from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.topics import Subscription, encode_broadcast
@@ -88,7 +90,9 @@ class Blueprint(Protocol):
     definitions: dict[str, Definition]
     subscriptions: list[Subscription]
     jobs: dict[str, Job]
+    limits: dict[str, Limit]
     lifespans: list[Lifespan]
+    _declarer: Declarer
     _running: list[Running]
 
 
@@ -128,6 +132,8 @@ class Running:
         self.monitor: HealthMonitor | None = None
         self.indexes: IndexWriter | None = None
         self.membership: Membership | None = None
+        self.desks: Desks | None = None
+        """Asks for the places of limits; None if the app has none."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
         self.deployment: DeploymentCheck | None = None
@@ -205,6 +211,8 @@ class Running:
 
     async def _serve(self, options: WorkerOptions, secret: bytes, peers: Peers, stack: AsyncExitStack) -> None:
         definitions, table = self.app.definitions, self.watcher.table
+        if retired := retired_limits(self.app._declarer, definitions, table.declarations):
+            definitions = definitions | retired
         declarations = {definition.name: definition.declaration for definition in definitions.values()}
         has_run, combined = bool(table.declarations), for_catalog(declarations | table.declarations, table.format)
         binding = await stack.enter_async_context(
@@ -231,6 +239,10 @@ class Running:
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)
             stack.callback(self.scheduler.close)
             self.resources.add({JobScheduler: self.scheduler})
+        if self.app.limits or retired:
+            self.desks = Desks(host, self.caller, self.watcher, lambda: self.name)
+            stack.enter_context(open_desks(self.desks, self.app.limits))
+            self.resources.add({Desks: self.desks})
         if programs := programs_of(definitions):
             self.engine = Engine(
                 host, dispatcher, self.caller, self.watcher, programs, self.resources, lambda: self.name
@@ -293,6 +305,9 @@ class Running:
         here.channel = endpoint = Endpoint(recipients, here.receive)
         stack.callback(endpoint.leave)
         stack.push_async_callback(host.stop)
+        if self.desks is not None:
+            self.desks.start()
+            stack.callback(self.desks.close)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
@@ -320,7 +335,7 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if any(program.outputs for program in programs):
+        if self.app.limits or any(program.outputs for program in programs):
             await guard.finalize()
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         await stack.enter_context(closing(self.expiry)).start()

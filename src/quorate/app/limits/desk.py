@@ -1,0 +1,300 @@
+"""The tickets of one worker. A ticket lives in memory only: its place ends with the worker's session.
+
+A :class:`RemoteDesk` keeps a stream from the limit's keeper open, which brings the grants. It opens that stream with
+all its tickets, and then sends their changes in numbered updates. After any break it begins again, so the keeper always
+learns the whole truth, and no grant of an earlier stream is accepted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final, Protocol, final
+
+from quorate.app.calling.caller import Caller
+from quorate.app.limits.queue import WaitQueue
+from quorate.app.limits.records import GRANTED, RELEASED, STARTED, WAITING, Bounds, LimitStatus, Turns, Waiter
+from quorate.app.model.definition import Definition
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.host import Host
+from quorate.errors import QuorateError
+
+__all__ = ["HEARTBEAT_SECONDS", "Desk", "Desks", "LocalDesk", "RemoteDesk", "Ticket"]
+
+HEARTBEAT_SECONDS: Final = 10.0
+"""The keeper sends a value at least this often, so that a stream that has gone silent is noticed."""
+UPDATE_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 0.05
+RETRY_SECONDS_MAX: Final = 1.0
+ASKS_MAX: Final = 1000
+"""The most new tickets in one request. Each has less than 1 KiB."""
+
+
+@final
+class Ticket:
+    """A request for a place. ``notify`` is called when it has one, and may be called a moment before that."""
+
+    __slots__ = ("_desk", "notify", "waiter")
+
+    def __init__(self, desk: Desk, waiter: Waiter, notify: Callable[[], None]) -> None:
+        self.waiter = waiter
+        self.notify = notify
+        self._desk = desk
+
+    @property
+    def is_granted(self) -> bool:
+        """Whether it has a place."""
+        return self.waiter.state in (GRANTED, STARTED)
+
+    def start(self) -> None:
+        """Say that the work begins now. A rate counts from here."""
+        if self.waiter.state == GRANTED:
+            self.waiter.state = STARTED
+            self._desk.note_start(self.waiter)
+
+    def release(self) -> None:
+        """Give up the place or the wait. This may be repeated."""
+        if self._desk.tickets.pop(self.waiter.number, None) is not None:
+            self._desk.note_release(self.waiter)
+
+
+class Desk:
+    """Base class of the desks."""
+
+    def __init__(self) -> None:
+        self.tickets: Final[dict[int, Ticket]] = {}
+        self._numbers = itertools.count(1)
+
+    def ask(self, name: str, group: str, priority: int, since: float, notify: Callable[[], None]) -> Ticket:
+        """Return a new ticket. If it has its place at once, ``notify`` is not called."""
+        waiter = Waiter(name, group, priority, since, next(self._numbers))
+        ticket = self.tickets[waiter.number] = Ticket(self, waiter, _ignore)
+        self.note_ask(waiter)
+        ticket.notify = notify
+        return ticket
+
+    def note_ask(self, waiter: Waiter) -> None:
+        """Handle a new ticket."""
+        raise NotImplementedError
+
+    def note_start(self, waiter: Waiter) -> None:
+        """Handle the start of a ticket's work."""
+
+    def note_release(self, waiter: Waiter) -> None:
+        """Handle the end of a ticket, and set its state."""
+        raise NotImplementedError
+
+
+def _ignore() -> None:
+    pass
+
+
+@final
+class LocalDesk(Desk):
+    """A number of places in this worker."""
+
+    def __init__(self, concurrency: int) -> None:
+        super().__init__()
+        self._queue = WaitQueue(Bounds(concurrency))
+
+    def note_ask(self, waiter: Waiter) -> None:
+        """See :class:`Desk`."""
+        self._queue.add(waiter)
+        self._grant()
+
+    def note_release(self, waiter: Waiter) -> None:
+        """See :class:`Desk`. A run may release many tickets in a row, which must not get each other's places."""
+        self._queue.remove(waiter)
+        if self._queue.lanes:
+            asyncio.get_running_loop().call_soon(self._grant)
+
+    def _grant(self) -> None:
+        now = time.monotonic()
+        if granted := self._queue.grant(sys.maxsize, now):
+            for waiter in (*granted, *self._queue.soon(now)):
+                if (ticket := self.tickets.get(waiter.number)) is not None:
+                    ticket.notify()
+
+
+@final
+class RemoteDesk(Desk):
+    """The places of an app's limit, for which this worker declares the ``bounds``."""
+
+    def __init__(self, desks: Desks, definition: Definition, bounds: Bounds) -> None:
+        super().__init__()
+        self._desks = desks
+        self._definition = definition
+        self._bounds = bounds
+        self._asks: dict[int, Waiter] = {}
+        self._starts: list[int] = []
+        self._releases: list[int] = []
+        self._has_news = asyncio.Event()
+        self._must_reopen = asyncio.Event()
+        self._opened_for: object = None
+        self._links = itertools.count(1)
+        self._received = 0
+        self._is_open = self._is_sending = self._has_rate = False
+        desks.watcher.listen(self._check_link)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the keeper does not know all tickets yet. A test waits for that."""
+        return not self._is_open or self._is_sending or self._has_news.is_set()
+
+    def note_ask(self, waiter: Waiter) -> None:
+        """See :class:`Desk`."""
+        self._asks[waiter.number] = waiter
+        self._has_news.set()
+
+    def note_start(self, waiter: Waiter) -> None:
+        """See :class:`Desk`. Without a rate, the news can wait for the next update."""
+        self._starts.append(waiter.number)
+        if self._has_rate:
+            self._has_news.set()
+
+    def note_release(self, waiter: Waiter) -> None:
+        """See :class:`Desk`."""
+        waiter.state = RELEASED
+        if self._asks.pop(waiter.number, None) is None:
+            self._releases.append(waiter.number)
+            self._has_news.set()
+
+    def _parties(self) -> tuple[int, object]:
+        """Return this worker's session, or 0, and the claim of the keeper."""
+        table = self._desks.watcher.table
+        worker = table.workers.get(self._desks.worker_name())
+        return 0 if worker is None else worker.session, table.claim(self._definition.name, 0)
+
+    def _check_link(self) -> None:
+        if self._opened_for != self._parties():
+            self._must_reopen.set()
+
+    async def run(self) -> None:
+        """Keep the stream from the keeper open, until this is canceled."""
+        tasks, pause = self._desks.host.environment.tasks, RETRY_SECONDS
+        while True:
+            self._must_reopen.clear()
+            session, _ = self._opened_for = self._parties()
+            link = tasks.start(self._listen(session, next(self._links), pause))
+            link.add_done_callback(lambda task: task.cancelled() or self._must_reopen.set())
+            try:
+                await self._must_reopen.wait()
+            finally:
+                link.cancel()
+            pause = RETRY_SECONDS if self._is_open else min(2 * pause, RETRY_SECONDS_MAX)
+            self._is_open = False
+
+    def _arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
+        reference = self._desks.caller.reference(self._definition, b"", 0, seconds)
+        return reference, self._definition.methods[method], arguments, {}
+
+    async def _listen(self, session: int, link: int, pause: float) -> None:
+        host, waiters = self._desks.host, [ticket.waiter for ticket in self.tickets.values()]
+        waiters.sort(key=lambda waiter: (waiter.state == WAITING, -waiter.priority, waiter.since))
+        first = sum(waiter.state != WAITING for waiter in waiters) + ASKS_MAX
+        self._asks = {waiter.number: waiter for waiter in waiters[first:]}
+        self._starts, self._releases, self._received = [], [], 0
+        arguments = self._arguments("attend", 3 * HEARTBEAT_SECONDS, session, link, self._bounds, waiters[:first])
+        with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
+            async with contextlib.aclosing(self._desks.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
+                async for turns in stream:
+                    if not host.is_alive():  # the keeper may have given these places to others
+                        break
+                    if not self._is_open:
+                        self._is_open = True
+                        self._has_news.set()
+                        stack.callback(host.environment.tasks.start(self._send_updates(session, link)).cancel)
+                    self._receive(turns)
+        if not self._is_open:
+            await asyncio.sleep(pause)
+
+    def _receive(self, turns: Turns) -> None:
+        self._received += 1
+        self._has_rate = turns.has_rate
+        for number in turns.granted:
+            if (ticket := self.tickets.get(number)) is not None:
+                ticket.waiter.state = GRANTED
+                ticket.notify()
+        for number in turns.soon:
+            if (ticket := self.tickets.get(number)) is not None:
+                ticket.notify()
+        if self._desks.host.environment.runtime.clock.is_manual:  # a test waits until each value has arrived
+            self._has_news.set()
+
+    async def _send_updates(self, session: int, link: int) -> None:
+        for sequence in itertools.count(1):
+            self._is_sending = False
+            await self._has_news.wait()
+            self._is_sending = True
+            asks = [self._asks.pop(number) for number in list(itertools.islice(self._asks, ASKS_MAX))]
+            news = (asks, self._starts, self._releases, self._received)
+            self._starts, self._releases = [], []
+            if not self._asks:
+                self._has_news.clear()
+            is_known = None
+            while is_known is None:
+                try:
+                    arguments = self._arguments("update", UPDATE_SECONDS, session, link, sequence, *news)
+                    is_known = await self._desks.caller.call(*arguments)
+                except QuorateError:  # noqa: PERF203
+                    await asyncio.sleep(RETRY_SECONDS)
+            if not is_known:
+                self._must_reopen.set()
+                return
+
+
+class LocalKeeper(Protocol):
+    """The parts of a keeper that its worker uses."""
+
+    @property
+    def is_busy(self) -> bool: ...
+    def summary(self) -> LimitStatus: ...
+    def check_table(self) -> None: ...
+
+
+@final
+class Desks:
+    """One worker's desks for the limits of its app, by component, and the keepers that it hosts."""
+
+    def __init__(self, host: Host, caller: Caller, watcher: TableWatcher, worker_name: Callable[[], str]) -> None:
+        self.host: Final = host
+        self.caller: Final = caller
+        self.watcher: Final = watcher
+        self.worker_name: Final = worker_name
+        self.by_component: Final[dict[str, RemoteDesk]] = {}
+        self.keepers: Final[dict[LocalKeeper, None]] = {}
+        self.waiting_contexts: Final[list[object]] = []
+        """The invocations that wait in ``acquire()``. A test's clock may advance meanwhile."""
+        self._tasks: list[asyncio.Task[None]] = []
+        watcher.listen(self._tell_keepers)
+
+    def add(self, definition: Definition, bounds: Bounds) -> RemoteDesk:
+        """Add the desk of a limit."""
+        desk = self.by_component[definition.name] = RemoteDesk(self, definition, bounds)
+        return desk
+
+    def start(self) -> None:
+        """Connect the desks, when the worker has joined."""
+        self._tasks = [self.host.environment.tasks.start(desk.run()) for desk in self.by_component.values()]
+
+    def close(self) -> None:
+        """Disconnect the desks."""
+        for task in self._tasks:
+            task.cancel()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether news are on their way between a desk and a keeper."""
+        return any(part.is_busy for part in (*self.by_component.values(), *self.keepers))  # type: ignore[attr-defined]
+
+    def summaries(self) -> tuple[LimitStatus, ...]:
+        """Return the numbers of the limits whose keepers are here."""
+        return tuple(keeper.summary() for keeper in self.keepers)
+
+    def _tell_keepers(self) -> None:
+        for keeper in list(self.keepers):
+            keeper.check_table()

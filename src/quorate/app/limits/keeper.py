@@ -1,0 +1,440 @@
+"""The component of a limit. Its one instance decides who has a place.
+
+The tickets of workers are not stored. A new keeper grants nothing until every worker that hosts the limit has opened
+its stream and named its holders; a worker that has done so ignores the former keeper. The places of a worker end with
+its session.
+
+Runs are stored in the map ``runs``, and talk by messages: ``enqueue``, then ``admit`` from here, then ``confirm`` if
+there is a rate, and ``leave`` with the run's last commit. A keeper writes outside of transactions, so that a grant need
+not wait for one. The receipt of a message is queued behind its write, and each handler may be repeated.
+
+A rate counts a start from its grant until a whole window after the keeper has heard that it took place. So no delay on
+the way can bring two starts closer together. Its record is durable before a grant is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import heapq
+import itertools
+import math
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from quorate.app.core._core import Batch, Changes, new_message_id
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.limits.desk import HEARTBEAT_SECONDS, Desks
+from quorate.app.limits.queue import WaitQueue
+from quorate.app.limits.records import (
+    GRANTED,
+    PREFIX,
+    STARTED,
+    VERSION,
+    WAITING,
+    Bounds,
+    Holder,
+    Lane,
+    LimitRecord,
+    LimitStatus,
+    Turns,
+    Waiter,
+    split_run,
+)
+from quorate.app.limits.starts import Starts
+from quorate.app.model.clock import Alarm
+from quorate.app.model.component import Component
+from quorate.app.model.methods import call, read, stream
+from quorate.app.model.retry import Retry
+from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.invocation import Refused
+from quorate.app.state.store import Entry
+from quorate.errors import Moved, Overloaded, QuorateError, Unsupported
+
+__all__ = ["Keeper"]
+
+GRANTS_MAX: Final = 200
+"""How many places are granted in one pass of the event loop."""
+SHOWN_MAX: Final = 100
+_RUNS: Final = "runs"
+_FOREVER: Final = Retry(attempts=None)
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(eq=False)
+class _Link:
+    """The latest stream of one worker's session."""
+
+    number: int
+    bounds: Bounds
+    tickets: dict[int, Waiter] = field(default_factory=dict)
+    sequence: int = 0
+    turns: Turns = field(default_factory=Turns)
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+    is_open: bool = True
+    sent: int = 0
+    received: int = 0
+
+
+class Keeper(Component[None]):
+    """The instance of a limit's component."""
+
+    schema = VERSION
+
+    desks: Desks
+    _activation: Activation = None  # type: ignore[assignment]
+
+    async def on_activate(self) -> None:
+        """Read the runs and the recent starts."""
+        state, environment = self._activation.state, self._activation.environment
+        self._name, self._table, self._clock = state.definition.name, self.desks.watcher.table, environment.runtime.clock
+        self._queue = WaitQueue(Bounds())
+        self._links: dict[int, _Link] = {}
+        self._runs: dict[str, Waiter] = {}
+        self._workflows = Counter[str]()
+        self._unstarted: set[Waiter] = set()
+        self._missing: list[str] = []
+        self._has_heard_all = self._is_pass_due = False
+        self._alarm: tuple[float, Alarm] | None = None
+        self._checked_changes = -1
+        while state.key.queue:  # the last writes of an earlier instance
+            await state.key.queue[-1].wait()
+        await state.prepare("a limit", format=3, is_message=True)
+        self._record = await state.get(LimitRecord, default=LimitRecord(VERSION))
+        self._starts = Starts(self._record.starts)
+        runs = []
+        async for name, run in state.map(_RUNS, Waiter).items():
+            run.name = name
+            runs.append(run)
+        for run in sorted(runs, key=lambda run: (run.since, run.number)):
+            self._add_run(run)
+        self._numbers = itertools.count(max((run.number for run in runs), default=0) + 1)
+        self._hold = self._activation.hold(self)
+        self.desks.keepers[self] = None
+        self.check_table()
+
+    # For the activation and the worker
+
+    def close(self) -> None:
+        """Grant nothing more, because the instance is being deactivated."""
+        self.desks.keepers.pop(self, None)
+        if self._alarm is not None:
+            self._alarm[1].cancel()
+
+    async def finish(self, deadline: float) -> None:
+        """Let the deactivation go on."""
+        self.close()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a grant is on its way."""
+        links = [link for link in self._links.values() if link.is_open]
+        is_sending = any(link.wakeup.is_set() or link.sent > link.received for link in links)
+        return self._is_pass_due or is_sending or bool(self._activation.state.key.queue)
+
+    def check_table(self) -> None:
+        """Free the places of the sessions that have ended, and of the workflows that were removed."""
+        table = self._table
+        if self._checked_changes == table.placement_changes or self._activation.ending is not None:
+            return
+        self._checked_changes = table.placement_changes
+        for session in self._links.keys() - {worker.session for worker in table.workers.values()}:
+            self._drop_link(session)
+        if removed := self._workflows.keys() - table.declarations.keys():
+            for name in [name for name in self._runs if split_run(name)[0] in removed]:
+                self._remove_run(name)
+        self._count_links()
+
+    # For workers
+
+    @stream
+    async def attend(self, session: int, number: int, bounds: Bounds, tickets: list[Waiter]) -> AsyncIterator[Turns]:
+        """Replace all tickets of a worker's session, and yield their turns."""
+        if all(worker.session != session for worker in self._table.workers.values()):
+            raise Refused(Overloaded(f"{self._name} does not know this worker's session yet; try again"))
+        if session in self._links:
+            if self._links[session].number >= number:
+                raise Refused(Unsupported(f"{self._name} has had a later stream of this worker"))
+            self._drop_link(session)
+        link = self._links[session] = _Link(number, bounds)
+        self._add_tickets(link, session, tickets)
+        self._count_links()
+        deadlines = self._activation.environment.deadlines
+        try:
+            while self._links.get(session) is link:
+                turns, link.turns, link.sent = link.turns, Turns(), link.sent + 1
+                turns.has_rate = bool(self._queue.bounds.rates)
+                link.wakeup.clear()
+                yield turns
+                deadlines.add(time.monotonic() + HEARTBEAT_SECONDS, asyncio.Event.set, link.wakeup)
+                await link.wakeup.wait()
+                deadlines.remove(link.wakeup)
+        finally:  # the worker cannot hear of a grant any more, but its holders go on
+            deadlines.remove(link.wakeup)
+            link.is_open = False
+            for ticket in [ticket for ticket in link.tickets.values() if ticket.state == WAITING]:
+                self._queue.remove(link.tickets.pop(ticket.number))
+
+    @read
+    async def update(
+        self, session: int, number: int, sequence: int, asks: list[Waiter], starts: list[int], releases: list[int],
+        received: int,
+    ) -> bool:  # fmt: skip
+        """Change the tickets of a worker. Returns False if it has to open another stream."""
+        link = self._links.get(session)
+        if link is None or link.number != number or not link.is_open:
+            return False
+        if sequence > link.sequence:  # a read may be repeated
+            link.sequence, link.received = sequence, received
+            self._add_tickets(link, session, asks)
+            for ticket in filter(None, map(link.tickets.get, starts)):
+                self._count_start(ticket)
+            for ticket in filter(None, (link.tickets.pop(released, None) for released in releases)):
+                self._unstarted.discard(ticket)
+                self._queue.remove(ticket)
+            self._grant()
+        return True
+
+    def _add_tickets(self, link: _Link, session: int, tickets: list[Waiter]) -> None:
+        for ticket in tickets:
+            if ticket.state <= STARTED:  # a repeated request has the present states
+                ticket.session, link.tickets[ticket.number] = session, ticket
+                self._queue.add(ticket)
+                if ticket.state == GRANTED:
+                    self._unstarted.add(ticket)
+
+    def _drop_link(self, session: int) -> None:
+        link = self._links.pop(session)
+        for ticket in link.tickets.values():
+            self._count_start(ticket)  # it may have started unheard
+            self._queue.remove(ticket)
+        link.tickets.clear()
+        link.wakeup.set()
+
+    def _count_links(self) -> None:
+        workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
+        self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
+        if not self._has_heard_all:
+            self._missing = sorted(worker.name for worker in workers if worker.session not in self._links)
+            if not self._missing:
+                self._has_heard_all = True
+                self._add_starts(self._record.unstarted)  # each has started by now, or is a ticket again
+        self._grant_soon()
+
+    # For runs
+
+    @call(idempotent=True, retry=_FOREVER)
+    async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
+        """Let a run wait for its place."""
+        if name not in self._runs:
+            self._add_run(run := Waiter(name, group, priority, since, next(self._numbers)))
+            self._write(self._changes(run))
+            self._grant_soon()
+
+    @call(idempotent=True, retry=_FOREVER)
+    async def confirm(self, name: str) -> None:
+        """Count the start of a run that was admitted."""
+        if (run := self._runs.get(name)) is not None and run.state == GRANTED:
+            self._count_start(run)
+            self._write(self._with_record(self._changes(run)))
+            self._grant_soon()
+
+    @call(idempotent=True, retry=_FOREVER)
+    async def leave(self, name: str) -> None:
+        """Free the place of a run, or end its wait."""
+        if name in self._runs:
+            self._remove_run(name)
+            self._grant_soon()
+
+    def _add_run(self, run: Waiter) -> None:
+        self._runs[run.name] = run
+        self._workflows[split_run(run.name)[0]] += 1
+        self._queue.add(run)
+        if run.state == GRANTED:
+            self._unstarted.add(run)
+
+    def _remove_run(self, name: str) -> None:
+        run = self._runs.pop(name)
+        self._workflows -= Counter([split_run(name)[0]])
+        self._unstarted.discard(run)  # one that has started has said so before
+        self._queue.remove(run)
+        self._write(self._changes(run))
+
+    def _admit(self, run: Waiter) -> None:
+        workflow, token, id = split_run(run.name)
+        if not self._queue.bounds.rates:
+            self._count_start(run)
+        changes, arguments = self._changes(run), _encode((token, run.state == GRANTED))
+        changes.messages.append(
+            StoredMessage(new_message_id(), workflow, id.encode(), "", "admit", arguments, self._clock.now())
+        )
+        self._write(changes)
+
+    # For programs and operators
+
+    @call(idempotent=True)
+    async def pause(self, seconds: float | None) -> None:
+        """Hold back new starts for at least some seconds from now, or end the pause for None."""
+        record = self._record
+        record.paused_until = 0.0 if seconds is None else max(record.paused_until, self._clock.now() + seconds)
+        self._write(self._with_record(Changes()))  # the result of this call is stored behind it
+        self._grant_soon()
+
+    @read
+    async def look(self) -> LimitStatus:
+        """Return the status."""
+        workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
+        holders = (
+            Holder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
+            for one in itertools.islice(self._queue.holders, SHOWN_MAX)
+            for worker in [workers.get(one.session, "")]
+        )
+        first = heapq.nlargest(SHOWN_MAX, self._queue.lanes.values(), key=lambda lane: (lane.priority, lane.size))
+        lanes = (Lane(lane.group, lane.priority, lane.size, max(now - lane.oldest.since, 0.0)) for lane in first)
+        return msgspec.structs.replace(self.summary(), holders=tuple(holders), lanes=tuple(lanes))
+
+    @read
+    async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
+        """Return the groups of some queued runs, or one group, each with the runs that hold all the places for it."""
+        queue = self._queue
+        groups = [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
+        is_full, by_group = len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]()
+        for holder in queue.holders:
+            by_group.setdefault(holder.group, []).append(holder)
+        found = (
+            (one, by_group[one] if queue.is_full(one) else list(queue.holders))
+            for one in groups
+            if is_full or queue.is_full(one)
+        )
+        return [
+            (one, [holder.name for holder in holders])
+            for one, holders in itertools.islice(found, SHOWN_MAX if queue.bounds.per_group else 1)
+            if not any(holder.session for holder in holders)
+        ]
+
+    def summary(self) -> LimitStatus:
+        """Return the status without its lists."""
+        queue, now = self._queue, self._clock.now()
+        running = sum(holder.session != 0 for holder in queue.holders)
+        admitted, tickets = len(queue.holders) - running, sum(len(link.tickets) for link in self._links.values())
+        since = min((lane.oldest.since for lane in queue.lanes.values()), default=now)
+        return LimitStatus(
+            self._name.removeprefix(PREFIX), queue.bounds, running, tickets - running, admitted,
+            len(self._runs) - admitted, max(now - since, 0.0), queue.pace(time.monotonic()),
+            max(self._record.paused_until - now, 0.0), tuple(self._missing),
+        )  # fmt: skip
+
+    # Granting
+
+    def _grant_soon(self) -> None:
+        if not self._is_pass_due:
+            self._is_pass_due = True
+            self._activation.environment.tasks.loop.call_soon(self._run_pass)
+
+    def _run_pass(self) -> None:
+        self._is_pass_due = False
+        self._grant()
+
+    def _grant(self) -> None:
+        queue, now = self._queue, self._clock.now()
+        if not (queue.lanes and self._has_heard_all and self._may_act()):
+            return
+        if now < self._record.paused_until:
+            self._set_alarm(self._record.paused_until)
+            return
+        rooms = [(count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates]
+        granted = queue.grant(min([GRANTS_MAX, *(room for room, _ in rooms)]), time.monotonic())
+        if full := [per for room, per in rooms if room <= len(granted)]:
+            self._set_alarm(min(self._starts.next_room(now, per) for per in full))
+        elif len(granted) == GRANTS_MAX:
+            self._grant_soon()
+        self._unstarted.update(granted)
+        for run in [waiter for waiter in granted if not waiter.session]:
+            self._admit(run)
+        if not (tickets := [(self._links[one.session], one.number) for one in granted if one.session]):
+            return
+        send = functools.partial(self._send, tickets)
+        if not rooms:
+            send(None)
+        elif (batch := self._write(self._with_record(Changes()))) is not None:
+            batch.callbacks.append(send)
+
+    def _send(self, tickets: list[tuple[_Link, int]], error: QuorateError | None) -> None:
+        if error is None:
+            for link, number in tickets:
+                link.turns.granted.append(number)
+                link.wakeup.set()
+            for ticket in self._queue.soon(time.monotonic()):
+                if ticket.session:
+                    self._links[ticket.session].turns.soon.append(ticket.number)
+                    self._links[ticket.session].wakeup.set()
+
+    def _set_alarm(self, at: float) -> None:
+        def ring() -> None:
+            self._alarm = None
+            self._grant()
+
+        if at < (math.inf if self._alarm is None else self._alarm[0]):
+            if self._alarm is not None:
+                self._alarm[1].cancel()
+            self._alarm = at, self._clock.call_later(min(at - self._clock.now(), 86_400.0), ring)
+
+    def _count_start(self, waiter: Waiter) -> None:
+        if waiter.state == GRANTED:
+            waiter.state = STARTED
+            self._unstarted.discard(waiter)
+            self._add_starts(1)
+
+    def _add_starts(self, count: int) -> None:
+        if count and (windows := [per for _, per in self._queue.bounds.rates]):
+            self._starts.add(self._clock.now(), count, shortest=min(windows), longest=max(windows))
+
+    # Storing
+
+    def _may_act(self) -> bool:
+        return self._activation.ending is None and self.desks.host.is_alive()
+
+    def _changes(self, run: Waiter) -> Changes:
+        head = self._activation.state.key.latest
+        generation = head.generation(_RUNS)
+        value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
+        changes = Changes(Entry("item", f"{_RUNS}/{generation}/{run.name}".encode(), value))
+        if _RUNS not in (head.generations or ()):
+            changes.generations[_RUNS] = generation
+        return changes
+
+    def _with_record(self, changes: Changes) -> Changes:
+        record = self._record
+        record.starts = list(self._starts.buckets)
+        if self._has_heard_all:
+            record.unstarted = sum(waiter.session != 0 for waiter in self._unstarted)
+        changes.fields.update(schema=VERSION, value=(msgspec.Raw(_encode(record)),))
+        return changes
+
+    def _write(self, changes: Changes) -> Batch | None:
+        """Queue a commit. If it cannot be stored, the instance is replaced, and no later one of it is stored either."""
+        state = self._activation.state
+        try:
+            if state.refusal is not None or not state.key.is_loaded:
+                raise Moved("an earlier commit has failed")
+            batch = state.key.submit(changes, merge=True)
+        except QuorateError:
+            state.mark_stale()
+            return None
+        batch.callbacks.append(self._check_commit)
+        return batch
+
+    def _check_commit(self, error: QuorateError | None) -> None:
+        if error is not None:
+            self._activation.state.mark_stale()
+
+
+def _describe_run(name: str) -> str:
+    workflow, _, id = split_run(name)
+    return f"{workflow} {id!r}"

@@ -1,0 +1,197 @@
+"""What a program declares and uses: ``app.limit()`` returns a :class:`Limit`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, final
+
+from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.slots import Declaration
+from quorate.app.limits.desk import Desks, Ticket
+from quorate.app.limits.keeper import Keeper
+from quorate.app.limits.records import PREFIX, Bounds, LimitStatus, check_group, check_priority
+from quorate.app.model.context import current
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.model.functions import wait
+from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
+
+__all__ = ["Limit", "Place", "Rate", "define_keeper", "open_desks", "retired_limits"]
+
+COUNT_MAX: Final = 1_000_000_000
+TIMEOUT_SECONDS_MIN: Final = 0.25
+"""Even a free place takes a request to the keeper."""
+
+
+@final
+@dataclass(frozen=True, init=False)
+class Rate:
+    """At most ``count`` starts in any window of the duration ``per``: ``q.Rate(50, per=1)``. Raises InvalidArgument."""
+
+    count: int
+    per: float
+
+    def __init__(self, count: int, per: Duration = 1.0) -> None:
+        if not _is_count(count):
+            raise InvalidArgument(
+                f"invalid rate of {count!r}: expected a whole number of at least 1; use a longer per= for a slow rate, "
+                "and pause() to stop all starts"
+            )
+        if not (seconds := to_seconds(per, "per")):
+            raise InvalidArgument(f"invalid per={per!r}: expected a duration of more than 0 seconds")
+        object.__setattr__(self, "count", count)
+        object.__setattr__(self, "per", seconds)
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and 1 <= value <= COUNT_MAX
+
+
+@final
+class Limit:
+    """A bound on the work of all workers together, made by :meth:`App.limit`. It delays work, and never drops any."""
+
+    def __init__(
+        self, app: Declarer, name: str, concurrency: int | None, per_group: int | None, rate: Rate | None
+    ) -> None:
+        if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
+            raise ConfigError(f"invalid name of a limit {name!r}: use 1 to 64 letters, digits, '-' and '_'")
+        for option, value in (("concurrency", concurrency), ("per_group", per_group)):
+            if value is not None and not _is_count(value):
+                raise ConfigError(f"invalid {option}={value!r} of the limit {name}: expected a whole number, at least 1")
+        if rate is not None and not isinstance(rate, Rate):
+            raise ConfigError(f"invalid rate={rate!r} of the limit {name}: write rate=q.Rate(50, per=1)")
+        if not (concurrency or per_group or rate):
+            raise ConfigError(f"the limit {name} has no bound: pass concurrency=, per_group= or rate=")
+        self.name: Final = name
+        self.bounds: Final = Bounds(concurrency, per_group, () if rate is None else ((rate.count, rate.per),))
+        self.definition: Final = define_keeper(app, name)
+        self.desks: Final[dict[object, Desks]] = {}
+        """Those of the workers in this process, by the threads of their runtime, which its copies share."""
+
+    def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> Place:
+        """Hold a place during a block of a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
+
+        ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
+
+        Raises InvalidArgument. Entering the block raises WaitTimeout, and ConfigError in a process that is no worker.
+        """
+        seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
+        return Place(self, check_group(group), check_priority(priority), seconds)
+
+    async def pause(self, duration: Duration) -> None:
+        """Hold back all new starts for a ``duration``, as a provider's ``Retry-After`` asks. A longer pause stays.
+
+        Raises InvalidArgument, and the errors of a call.
+        """
+        await self._keeper().pause(to_seconds(duration, "duration", may_be_infinite=True))
+
+    async def resume(self) -> None:
+        """End a pause. Raises the errors of a call."""
+        await self._keeper().pause(None)
+
+    async def status(self) -> LimitStatus:
+        """Return the holders and the waiters. Raises the errors of a call."""
+        status: LimitStatus = await self._keeper().look()
+        return status
+
+    def _keeper(self) -> Any:
+        return self.definition.reference(None, 5.0)
+
+    def __repr__(self) -> str:
+        return f"<Limit {self.name}: {self.bounds}>"
+
+
+@final
+class Place:
+    """The result of :meth:`Limit.acquire`; a context manager for one block."""
+
+    def __init__(self, limit: Limit, group: str, priority: int, seconds: float) -> None:
+        self._limit = limit
+        self._order = group, priority
+        self._seconds = seconds
+        self._ticket: Ticket | None = None
+
+    async def __aenter__(self) -> None:
+        limit, context = self._limit, current.get()
+        runtime = limit.definition.runtime()
+        if context is not None and context.barrier is not None:  # this makes a run stuck, which must use limit=
+            await context.barrier()
+        desks = limit.desks.get(runtime.threads)
+        if desks is None or runtime.loop is not asyncio.get_running_loop():
+            raise ConfigError(
+                f"a place of the limit {limit.name} belongs to a worker's session: use acquire() in a call, a job or "
+                "the event loop of `async with app.run(...)`"
+            )
+        if self._ticket is not None:
+            raise ConfigError(f"this place of the limit {limit.name} is in use: call acquire() for each block")
+        granted: asyncio.Future[None] = runtime.loop.create_future()
+
+        def notify() -> None:
+            if ticket.is_granted and not granted.done():
+                granted.set_result(None)
+                desks.waiting_contexts.remove(context)
+
+        name = "acquire()" if context is None else ": ".join([*context.chain[-1:], context.name])
+        ticket = desks.by_component[limit.definition.name].ask(name, *self._order, runtime.clock.now(), notify)
+        self._ticket = ticket
+        desks.waiting_contexts.append(context)
+        try:
+            seconds = None if self._seconds == math.inf else max(self._seconds, TIMEOUT_SECONDS_MIN)
+            if not (await asyncio.wait([granted], timeout=seconds))[0] and not granted.done():
+                raise WaitTimeout(f"the limit {limit.name} had no free place within {self._seconds:g} s")
+        except BaseException:
+            if not granted.done():
+                desks.waiting_contexts.remove(context)
+            self._release()
+            raise
+        ticket.start()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._release()
+
+    def _release(self) -> None:
+        if self._ticket is not None:
+            self._ticket.release()
+            self._ticket = None
+
+    def __enter__(self) -> None:
+        wait(self.__aenter__())
+
+    def __exit__(self, *exception: object) -> None:
+        wait(self.__aexit__())
+
+
+def define_keeper(app: Declarer, name: str) -> Definition:
+    """Return the hidden component of a limit."""
+    cls = type(PREFIX + name, (Keeper,), {})
+    return Definition(app, cls, Declaration("singleton"), pipeline=True, is_internal=True)
+
+
+def retired_limits(
+    app: Declarer, definitions: Mapping[str, Definition], declarations: Mapping[str, Declaration]
+) -> dict[str, Definition]:
+    """Return the limits that an earlier version of the program has declared. A worker hosts them, to let their runs go."""
+    names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
+    return {name: define_keeper(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
+
+
+@contextlib.contextmanager
+def open_desks(desks: Desks, limits: Mapping[str, Limit]) -> Iterator[None]:
+    """Add a desk for each limit that a worker hosts, and let ``acquire()`` find them during a block."""
+    threads = desks.host.environment.runtime.threads
+    for name, definition in desks.host.definitions.items():
+        if name.startswith(PREFIX):
+            limit = limits.get(name.removeprefix(PREFIX))
+            desks.add(definition, Bounds() if limit is None else limit.bounds)
+    for limit in limits.values():
+        limit.desks[threads] = desks
+    try:
+        yield
+    finally:
+        for limit in limits.values():
+            del limit.desks[threads]

@@ -1,0 +1,52 @@
+"""Counts the starts in a sliding window of time. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, final
+
+__all__ = ["Starts"]
+
+BUCKETS: Final = 100
+
+
+@final
+class Starts:
+    """Starts that are close together share a bucket, which has the time of the last one. So none leaves too early.
+
+    >>> starts = Starts()
+    >>> for now in (0.0, 0.001, 0.5):
+    ...     starts.add(now, 1, shortest=1.0, longest=1.0)
+    >>> starts.count(1.0, 1.0), starts.next_room(1.0, 1.0), starts.count(1.001, 1.0)
+    (3, 1.001, 1)
+    """
+
+    def __init__(self, buckets: Iterable[tuple[float, int]] = ()) -> None:
+        self.buckets: Final = deque(buckets)
+        self._opened_at = -math.inf
+
+    def add(self, now: float, count: int, *, shortest: float, longest: float) -> None:
+        """Add starts, given the seconds of the shortest and of the longest window that will be asked for."""
+        buckets = self.buckets
+        if buckets and now < self._opened_at + shortest / BUCKETS:
+            buckets[-1] = max(now, buckets[-1][0]), buckets[-1][1] + count
+            return
+        self._opened_at = now
+        buckets.append((max(now, buckets[-1][0]) if buckets else now, count))
+        while buckets[0][0] + longest < now:
+            buckets.popleft()
+
+    def count(self, now: float, seconds: float) -> int:
+        """Return the number of starts in the window that ends now."""
+        total = 0
+        for at, count in reversed(self.buckets):
+            if at + seconds <= now:
+                break
+            total += count
+        return total
+
+    def next_room(self, now: float, seconds: float) -> float:
+        """Return when the oldest start leaves the window."""
+        return next((at + seconds for at, _ in self.buckets if at + seconds > now), math.inf)
