@@ -144,6 +144,27 @@ groups:
         annotations:
           summary: "Runs of {{ $labels.component }} will be stuck at {{ $labels.line }}. Roll back, or deploy a fix."
 
+      - alert: QuorateStepsFailing
+        expr: max by (app, component, reason) (quorate_app_health_reason{reason=~"steps_failing|runs_failing"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Over 5% of the steps or runs of {{ $labels.component }} fail. See the logs of the workers."
+
+      - alert: QuorateLimitDeadlock
+        expr: max by (app, component) (quorate_app_health_reason{reason="limit_deadlock"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Holders of {{ $labels.component }} wait for queued runs. See `quorate app status {{ $labels.app }}`."
+
+      - alert: QuorateLimitWaitLong
+        expr: max by (app, limit) (quorate_app_limit_oldest_wait_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Work has waited over an hour for {{ $labels.limit }}. See `quorate app limits {{ $labels.app }}`."
+
       - alert: QuorateStoreFilling
         expr: max by (app) (quorate_app_health_reason{reason="store_filling"})
         for: 5m

@@ -197,8 +197,9 @@ class App:
     def workflow(self, cls: W, /) -> W: ...
     @overload
     def workflow(
-        self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = ()
-    ) -> Callable[[W], W]: ...
+        self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = (),
+        limit: Limit | None = None,
+    ) -> Callable[[W], W]: ...  # fmt: skip
     def workflow(
         self,
         cls: Any = None,
@@ -207,21 +208,28 @@ class App:
         retention: Duration = timedelta(days=7),
         slots: int = 64,
         where: Sequence[str] = (),
+        limit: Limit | None = None,
     ) -> Any:
         """Declare a :class:`~quorate.app.Workflow`. A run is erased ``retention`` after its end.
 
-        The other options are those of :meth:`sharded`.
+        With a ``limit``, a run is queued until it has a place, and holds that until its end. The other options are
+        those of :meth:`sharded`.
         """
 
         def decorate(cls: W) -> W:
-            self._define(define_workflow(self._declarer, cls, name, retention, slots, check_labels(where)))
+            self._define(define_workflow(self._declarer, cls, name, retention, slots, check_labels(where), limit))
             return cls
 
         return decorate if cls is None else decorate(cls)
 
-    def runs(self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None) -> Listing[WorkflowStatus]:
-        """Yield the runs of a workflow, or those with one status, by status and start time."""
-        return find_runs(workflow, status)
+    def runs(
+        self, workflow: type[Workflow[Any, Any]], *, status: Status | None = None, group: str | None = None
+    ) -> Listing[WorkflowStatus]:
+        """Yield the runs of a ``workflow``, or those with one ``status`` or of one ``group``, by status and start time.
+
+        Raises InvalidArgument.
+        """
+        return find_runs(workflow, status, group)
 
     @overload
     def error(self, cls: E, /) -> E: ...
@@ -240,7 +248,7 @@ class App:
     def limit(
         self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None
     ) -> Limit:
-        """Declare a limit for all workers together, for ``@q.step(limit=)``, ``@app.workflow(limit=)`` and ``acquire()``.
+        """Declare a limit for all workers together. Steps and workflows take it as ``limit=``.
 
         * ``name``: the name under which its queue is stored.
         * ``concurrency``: how many holders it has at a time.

@@ -245,7 +245,7 @@ class Running:
             self.resources.add({Desks: self.desks})
         if programs := programs_of(definitions):
             self.engine = Engine(
-                host, dispatcher, self.caller, self.watcher, programs, self.resources, lambda: self.name
+                host, dispatcher, self.caller, self.watcher, programs, self.resources, lambda: self.name, self.desks
             )
             self.engine.app_version = options.worker.version
             self.resources.add({Engine: self.engine})
@@ -254,6 +254,10 @@ class Running:
             self._attributes[definition] = self.resources.for_component(definition.cls)
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
+        if self.desks is not None:
+            monitor.limits = self.desks.loads
+        if self.engine is not None:
+            monitor.recent_failures, monitor.find_deadlocks = self.engine.recent_failures, self.engine.find_deadlocks
         if self.engine is not None and options.worker.version:
             self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
             monitor.forecasts = self.deployment.forecasts

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from quorate.aio import Client
 from quorate.app.admin import operations
+from quorate.app.admin.limits import pause_limit
 from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, parse_signal, resume_runs
 from quorate.app.admin.state import Document, address_of
 from quorate.app.workflows.control import RunControl
@@ -68,6 +70,20 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 "It runs once now, in addition to its schedule.",
                 link("jobs", app=query["app"], job=query["job"]),
                 lambda: _trigger(apps, query),
+            )
+        case "pause_limit":
+            return Action(
+                f"Pause the limit {query['limit']} of {query['app']}",
+                "Its holders go on, and nothing else starts until you resume it, even after a restart.",
+                link("limits", app=query["app"], limit=query["limit"]),
+                lambda: _pause(apps, query, math.inf),
+            )
+        case "resume_limit":
+            return Action(
+                f"Resume the limit {query['limit']} of {query['app']}",
+                "Its waiters get the free places, also if the program has asked for the pause.",
+                link("limits", app=query["app"], limit=query["limit"]),
+                lambda: _pause(apps, query, None),
             )
         case "retry":
             return Action(
@@ -197,6 +213,10 @@ async def _trigger(apps: Apps, query: Query) -> None:
     admin = (await apps.get(query["app"])).admin
     await admin.check_may_write()
     await admin.jobs().trigger(query["job"])
+
+
+async def _pause(apps: Apps, query: Query, seconds: float | None) -> None:
+    await pause_limit((await apps.get(query["app"])).admin, query["limit"], seconds)
 
 
 async def _retry(apps: Apps, query: Query) -> None:

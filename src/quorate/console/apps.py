@@ -17,11 +17,13 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.admin.connection import Admin, app_names, open_admin
 from quorate.app.admin.indexes import Search, find_matches, list_indexes
+from quorate.app.admin.limits import read_limits
 from quorate.app.admin.readers import open_reader
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
 from quorate.app.health.status import STATUSES
 from quorate.app.jobs import Record
+from quorate.app.limits.records import PREFIX
 from quorate.app.placement.history import History
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import KEPT_MAX
@@ -163,7 +165,8 @@ class AppView:
     async def component(self, query: Query) -> Document:
         """Return a page of keys, and either the details of one key or the reminders and messages of all."""
         declarations = self.admin.table.declarations
-        names = sorted(declarations.keys() - {"jobs"}, key=lambda name: (declarations[name].kind != "sharded", name))
+        shown = [name for name in declarations if name != "jobs" and not name.startswith(PREFIX)]
+        names = sorted(shown, key=lambda name: (declarations[name].kind != "sharded", name))
         name = query.get("component") or next(iter(names), None)
         if name is None:
             return {"components": []}
@@ -204,6 +207,12 @@ class AppView:
             except (InvalidArgument, NotHappened) as error:  # the form stays, so that the search can be corrected
                 refusal = str(error)
         return {"indexes": await list_indexes(self.admin, component), "matches": matches, "refusal": refusal}
+
+    async def limits(self, query: Query) -> Document:
+        """Return the limits, and the one whose holders and waiters are shown."""
+        limits = await read_limits(self.admin)
+        chosen = [limit for limit in limits if limit.name == query.get("limit")] or limits
+        return {"limits": limits, "chosen": next(iter(chosen), None)}
 
     async def jobs(self, query: Query) -> Document:
         """Return the jobs with their stored records, also those that no running worker declares."""

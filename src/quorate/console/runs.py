@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import bisect
+import functools
 import time
 from typing import Final, final
 
@@ -11,6 +12,7 @@ from quorate.app.admin.connection import Admin
 from quorate.app.admin.runs import RESUMABLE, STATUSES, control_runs, count_by_status, list_runs
 from quorate.app.admin.state import Document
 from quorate.app.workflows.control import RepairReport, RunReport, workflows_of
+from quorate.app.workflows.outputs import Retried
 from quorate.console.folding import Row, fold, is_troubled, place_repairs, unfolded
 from quorate.console.query import Query
 from quorate.console.readings import Readings
@@ -22,6 +24,7 @@ __all__ = ["RunPages", "has_compensated", "show_run"]
 PAGE_RUNS: Final = 50
 OVERVIEW_RUNS: Final = 8
 PAGE_ROWS: Final = 50
+OUTPUT_ITEMS: Final = 20
 COUNT_SECONDS: Final = 0.5
 """How long a page waits for the counts. It then shows the previous ones, with their age."""
 REST: Final = 10
@@ -62,19 +65,34 @@ class RunPages:
             return content
         if query.get("id"):
             try:
-                return content | show_run(await self._report(workflow, query["id"]), query)
+                shown = show_run(await self._report(workflow, query["id"]), query)
+                return content | shown | {"outputs": await self._outputs(workflow, query["id"])}
             except InvalidArgument as error:  # the form stays, so that the id can be corrected
                 content["refusal"] = str(error)
+        read = functools.partial(list_runs, admin, workflow, reverse=True, group=query.get("group") or None)
         if status := query.get("status"):
-            page = await list_runs(admin, workflow, status, after=query.get("after"), limit=PAGE_RUNS, reverse=True)
-            pages = {status: page}
+            pages = {status: await read(status, after=query.get("after"), limit=PAGE_RUNS)}
         else:
-            reads = (list_runs(admin, workflow, status, limit=OVERVIEW_RUNS, reverse=True) for status in STATUSES)
+            reads = (read(status, limit=OVERVIEW_RUNS) for status in STATUSES)
             pages = dict(zip(STATUSES, await asyncio.gather(*reads), strict=True))
+        if query.get("group"):
+            return content | {"pages": pages, "counts": None}
         counts = self._counts[workflow]
         counts.refresh(lambda: count_by_status(admin, workflow), rest=REST)
         await counts.wait(COUNT_SECONDS)
         return content | {"pages": pages, "counts": counts.value, "counts_age": counts.age, "count_error": counts.error}
+
+    async def _outputs(self, workflow: str, id: str) -> dict[str, list[Document]]:
+        """Return the last items of each output. Those that a later one has retracted are marked."""
+        outputs = {}
+        for name, items in (await control_runs(self._admin).outputs(workflow, id, OUTPUT_ITEMS)).items():
+            retried = {number: item.numbers for number, item in items if isinstance(item, Retried)}
+            void = {number for numbers in retried.values() for number in numbers}
+            outputs[name] = [
+                {"number": number, "item": item, "retried": retried.get(number), "is_void": number in void}
+                for number, item in items
+            ]
+        return outputs
 
     async def _report(self, workflow: str, id: str) -> RunReport:
         control = control_runs(self._admin)
@@ -117,7 +135,7 @@ def show_run(report: RunReport, query: Query) -> Document:
     now = time.time() if run.ended is None else run.ended.timestamp()
     timeline = lay_out([row.steps for row in shown], run.started.timestamp(), now, is_linear="linear" in query)
     return {
-        "report": report, "rows": shown, "timeline": timeline, "notes": notes, "now": now,
+        "outputs": {}, "report": report, "rows": shown, "timeline": timeline, "notes": notes, "now": now,
         "troubled": len(troubled), "troubled_elsewhere": len(troubled) - troubled_here,
         "has_folds": len(folded) < len(steps), "has_compensated": has_compensated(report),
         "earlier": rows[start - 1].last if start else None, "later": rows[end].first if end < len(rows) else None,

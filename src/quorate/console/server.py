@@ -22,6 +22,7 @@ from starlette.staticfiles import StaticFiles
 
 from quorate.aio import Client
 from quorate.app.admin.connection import app_names
+from quorate.app.admin.limits import describe_limit
 from quorate.app.admin.runs import describe_status
 from quorate.app.admin.state import Document
 from quorate.console.actions import Action, BulkResult, plan_action
@@ -39,7 +40,7 @@ __all__ = ["open_server"]
 
 T = TypeVar("T")
 
-PAGES: Final = ("app", "component", "runs", "jobs", "coordination")
+PAGES: Final = ("app", "component", "runs", "limits", "jobs", "coordination")
 REMEMBERED_MAX: Final = 32
 """How many good copies of pages are kept, and how many previews, notices and results of actions."""
 
@@ -88,6 +89,7 @@ class Console:
             trim_blocks=True, lstrip_blocks=True, auto_reload=False,
         )  # fmt: skip
         self._templates.filters.update(FILTERS, describe_status=describe_status, printable=_printable, tally=tally)
+        self._templates.filters.update(describe_limit=describe_limit)
         self._templates.tests.update(troubled=is_troubled)
 
     def application(self) -> Starlette:
@@ -155,6 +157,8 @@ class Console:
         view = await self._apps.get(name)
         if page == "runs":
             return {"app": name, "apps": names, **await view.runs.read(query)}
+        if page == "limits":
+            return {"app": name, "apps": names, **await view.limits(query)}
         reading = view.overview() if page == "app" else view.jobs(query) if page == "jobs" else view.component(query)
         return {"app": name, "apps": names, **await reading}
 

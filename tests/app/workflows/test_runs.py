@@ -209,9 +209,7 @@ async def test_concurrency_limits_the_attempts_of_all_runs(world):
         await self.limited("gate")
 
     runs = [await world.start(script, f"run {number}") for number in range(5)]
-    await until(
-        lambda: len(world.rig.running.engine._limits[next(iter(world.rig.running.engine._limits))]._waiters or ()), 3
-    )
+    await until(lambda: sum(map(len, world.rig.running.engine.parking.parked.values())), 3)  # they are unloaded
     assert world.gates["gate"].arrivals == 2
     world.gates["gate"].open()
     await asyncio.gather(*(run.result(timeout=PATIENCE) for run in runs))

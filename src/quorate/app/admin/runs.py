@@ -12,9 +12,10 @@ import msgspec
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
+from quorate.app.limits.records import check_group
 from quorate.app.values.json import from_json, parse_json
 from quorate.app.workflows.control import RunControl, RunReport, workflows_of
-from quorate.app.workflows.journal import Status, WorkflowStatus, to_datetime
+from quorate.app.workflows.journal import Status, WorkflowStatus, describe_queue, to_datetime
 from quorate.errors import Indeterminate, InvalidArgument, QuorateError
 
 __all__ = [
@@ -27,6 +28,8 @@ STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status !=
 """Stuck runs come first, because they need an operator."""
 RESUMABLE: Final = ("stuck", "failed")
 PAGE_RUNS: Final = 500
+FILTERED_PAGES: Final = 50
+"""How many pages a list reads for a match, if it has no index for its group."""
 RESUMES_MAX: Final = 16
 """How many requests to resume a run are under way at a time."""
 
@@ -68,7 +71,7 @@ def describe_status(run: WorkflowStatus) -> str:
     parts = [
         f"{run.line}: {run.reason}" if run.line else run.reason,
         "a cancel was requested" if run.is_canceling else "",
-        f"waits for {', '.join(run.waits)}" if run.waits and run.status == "running" else "",
+        f"waits for {', '.join(run.waits)}" if run.waits and run.status in ("queued", "running") else "",
     ]
     return "; ".join(filter(None, parts))
 
@@ -85,12 +88,17 @@ def parse_signal(name: str, value: bytes) -> msgspec.Raw:
     return msgspec.Raw(from_json(parse_json(value)))
 
 
-def _search(admin: Admin, workflow: str, status: str | None, reverse: bool = False) -> Search:
+def _search(admin: Admin, workflow: str, status: str | None, reverse: bool = False, group: str = "") -> Search:
+    """Return the search for runs. It ignores the group if the workflow uses no limit, and so has no index of groups."""
     if workflow not in (known := workflows_of(admin.table)):
         raise InvalidArgument(f"no worker hosts a workflow {workflow!r}: expected one of {listed(known)}")
     if status is not None and status not in get_args(Status):
         raise InvalidArgument(f"invalid status {status!r}: expected one of {', '.join(get_args(Status))}")
-    return Search(workflow, "by_status", () if status is None else (status,), reverse=reverse)
+    parts = () if status is None else (status,)
+    offers = [worker.offers[workflow] for worker in admin.table.workers.values() if workflow in worker.offers]
+    if group and all("by_group" in offer.indexes for offer in offers):
+        return Search(workflow, "by_group", (group, *parts), reverse=reverse)
+    return Search(workflow, "by_status", parts, reverse=reverse)
 
 
 async def count_runs(admin: Admin, workflow: str, status: str | None = None) -> int:
@@ -105,11 +113,17 @@ async def count_by_status(admin: Admin, workflow: str, statuses: Sequence[str] =
 
 async def list_runs(
     admin: Admin, workflow: str, status: str | None, *, after: str | None = None, limit: int = 100,
-    reverse: bool = False,
+    reverse: bool = False, group: str | None = None,
 ) -> tuple[list[WorkflowStatus], str | None]:  # fmt: skip
     """Return a page of runs by status and start time, and the ``after`` of the next page if there is one."""
-    page = await find_matches(admin, _search(admin, workflow, status, reverse), after, limit)
-    return [_status_of(workflow, match["key"], match["value"]) for match in page["matches"]], page["next"]
+    search = _search(admin, workflow, status, reverse, check_group(group))
+    for _ in range(FILTERED_PAGES):
+        page = await find_matches(admin, search, after, limit)
+        runs = [_status_of(workflow, match["key"], match["value"]) for match in page["matches"]]
+        runs, after = [run for run in runs if group in (None, run.group)], page["next"]
+        if runs or after is None:
+            break
+    return runs, after
 
 
 async def scan_runs(
@@ -176,8 +190,11 @@ async def _resume(control: RunControl, workflow: str, id: str, from_step: int | 
 
 def _status_of(workflow: str, id: str, record: dict[str, Any]) -> WorkflowStatus:
     ended = to_datetime(record["ended"]) if "ended" in record else None
+    waits = tuple(wait["name"] for wait in record.get("waits", ()))
+    if record.get("is_queued"):
+        waits = (describe_queue(record.get("limit", ""), record.get("begins")),)
     return WorkflowStatus(
         workflow, id, record["status"], to_datetime(record["started"]), ended, record.get("steps", 0),
-        "cancel" in record and ended is None, tuple(wait["name"] for wait in record.get("waits", ())),
-        record.get("reason", ""), record.get("line", ""),
+        "cancel" in record and ended is None, waits, record.get("reason", ""), record.get("line", ""),
+        record.get("group"), record.get("priority", 0),
     )  # fmt: skip

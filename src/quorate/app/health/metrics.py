@@ -208,6 +208,13 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
     backlog = gauge("backlog", "Stored work of the whole app, up to a limit.", "component", "kind")
     ages = gauge("backlog_age_seconds", "The age of the oldest work in the backlog.", "component", "kind")
     foretold = gauge("runs_would_be_stuck", "Waiting runs that this worker would leave stuck.", "component", "line")
+    loads = {
+        "running_steps": gauge("limit_running_steps", "Attempts and blocks that hold a place.", "limit"),
+        "waiting_steps": gauge("limit_waiting_steps", "Steps and blocks that wait for a place.", "limit"),
+        "admitted_runs": gauge("limit_admitted_runs", "Runs that hold a place.", "limit"),
+        "queued_runs": gauge("limit_queued_runs", "Runs that wait for a place.", "limit"),
+        "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest present wait for a place.", "limit"),
+    }
     for app, version, _, workers in sources:
         snapshots = [monitor.scrape() for monitor in workers()]
         if not snapshots:
@@ -234,7 +241,10 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
                 ages.add_metric((app, component, kind), pile.age)
         for labels, count in _count_foretold(one.report for one in snapshots if one is not None).items():
             foretold.add_metric((app, *labels), count)
-    yield from (info, health, reasons, store, unowned, failing, backlog, ages, foretold)
+        for limit, load in {name: load for one in snapshots if one for name, load in one.report.limits.items()}.items():
+            for field, family in loads.items():
+                family.add_metric((app, limit), getattr(load, field))
+    yield from (info, health, reasons, store, unowned, failing, backlog, ages, foretold, *loads.values())
 
 
 def _count_foretold(reports: Iterable[Report]) -> Counter[tuple[str, str]]:

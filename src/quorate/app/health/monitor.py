@@ -12,12 +12,23 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.health.growth import StoreGrowth
-from quorate.app.health.status import Backlog, Forecast, Health, Report, RunningCall, WorkCount, judge, unowned_slots
+from quorate.app.health.status import (
+    Backlog,
+    Forecast,
+    Health,
+    LimitLoad,
+    Report,
+    RunningCall,
+    WorkCount,
+    judge,
+    unowned_slots,
+)
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
+from quorate.app.stats.traffic import RecentCalls
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import QuorateError
 
@@ -97,6 +108,10 @@ class HealthMonitor:
         self.host: Final = host
         self.forecasts: Callable[[], dict[str, Forecast]] = dict
         """Returns the runs that this worker's code would leave stuck. A worker that checks its runs replaces it."""
+        self.recent_failures: Callable[[], tuple[dict[str, RecentCalls], ...]] = lambda: ({}, {})
+        self.find_deadlocks: Callable[[], Awaitable[dict[str, str]]] | None = None
+        self.limits: Callable[[], dict[str, LimitLoad]] = dict
+        """A worker with workflows or limits replaces these three; see :class:`Report`."""
         self.growth: StoreGrowth | None = None
         """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
@@ -157,6 +172,7 @@ class HealthMonitor:
     def _facts(self, *, backlog_age_max: float) -> Report:
         problems = self.host.environment.problems
         is_doubtful = self._is_store_up and self._probe.running_seconds > DOUBT_SECONDS
+        steps, runs = self.recent_failures()
         return Report(
             is_connected=self.host.is_alive(),
             is_store_up=None if is_doubtful else self._is_store_up,
@@ -168,6 +184,9 @@ class HealthMonitor:
             backlog_error=self._backlog_error,
             forecasts=self.forecasts(),
             filling=None if self.growth is None else self.growth.filling,
+            steps=steps,
+            runs=runs,
+            limits=self.limits(),
         )
 
     def _longest_running(self) -> tuple[RunningCall, ...]:
@@ -211,8 +230,9 @@ class HealthMonitor:
         try:
             backlog = await self._counter.count()
             stuck = await self._count_stuck_runs()
+            deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             for component, piles in backlog.items():
-                piles.stuck = stuck.get(component)
+                piles.stuck, piles.deadlock = stuck.get(component), deadlocks.get(component, "")
             self._backlog, self._backlog_error = backlog, ""
         except Exception as error:
             self._backlog, self._backlog_error = None, _describe(error)

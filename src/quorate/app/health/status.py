@@ -16,8 +16,8 @@ from quorate.app.placement.table import Table
 from quorate.app.stats.traffic import RecentCalls
 
 __all__ = [
-    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "Reason", "Report", "RunningCall", "StuckGroup",
-    "WorkCount", "judge", "unowned_slots",
+    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "Reason", "Report", "RunningCall",
+    "StuckGroup", "WorkCount", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -33,6 +33,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
+    **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -54,6 +55,8 @@ class Backlog(msgspec.Struct):
     overdue: WorkCount
     stuck: WorkCount | str | None = None
     """For a workflow: its stuck runs, or why they are not known."""
+    deadlock: str = ""
+    """For a limit: why some of its queued runs can never begin."""
 
     def piles(self) -> dict[str, WorkCount]:
         """Return the piles that are known, by kind."""
@@ -97,6 +100,16 @@ class Filling(msgspec.Struct, frozen=True):
     most: int
 
 
+class LimitLoad(msgspec.Struct, frozen=True):
+    """The holders and the waiters of a limit, and the seconds for which the oldest has waited."""
+
+    running_steps: int
+    waiting_steps: int
+    admitted_runs: int
+    queued_runs: int
+    oldest_seconds: float
+
+
 class Report(msgspec.Struct, omit_defaults=True):
     """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
@@ -117,6 +130,11 @@ class Report(msgspec.Struct, omit_defaults=True):
     forecasts: dict[str, Forecast] = {}
     """By workflow, for the slots of this worker."""
     filling: Filling | None = None
+    steps: dict[str, RecentCalls] = {}
+    runs: dict[str, RecentCalls] = {}
+    """By workflow: the attempts at steps and the ends of runs in the last five minutes."""
+    limits: dict[str, LimitLoad] = {}
+    """The limits that this worker owns."""
 
 
 class Reason(NamedTuple):
@@ -192,7 +210,7 @@ def _judge_store(reports: Mapping[str, Report]) -> Iterator[Reason]:
 
 
 def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
-    failing: dict[str, dict[str, RecentCalls]] = {}
+    failing: dict[tuple[str, str, str], dict[str, RecentCalls]] = {}
     for name, report in reports.items():
         if not report.is_connected:
             yield Reason("cut_off", "", f"the worker {name} has lost contact with the cluster; see `quorate status`")
@@ -201,14 +219,19 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         for component, error in report.unhealthy.items():
             yield Reason("keys_unhealthy", component, error)
         # Each worker is judged alone: the others must not hide a broken one, and its metrics know only its own calls.
-        for component, calls in report.calls.items():
-            if calls.failed >= FAILURES_MIN and calls.failed > FAILING_SHARE * calls.total:
-                failing.setdefault(component, {})[name] = calls
-    for component, by_worker in sorted(failing.items()):
+        for kind, noun, counts in (
+            ("calls_failing", "calls to", report.calls),
+            ("steps_failing", "attempts at steps of", report.steps),
+            ("runs_failing", "runs of", report.runs),
+        ):
+            for component, calls in counts.items():
+                if calls.failed >= FAILURES_MIN and calls.failed > FAILING_SHARE * calls.total:
+                    failing.setdefault((component, kind, noun), {})[name] = calls
+    for (component, kind, noun), by_worker in sorted(failing.items()):
         share = sum(calls.failed for calls in by_worker.values()) / sum(calls.total for calls in by_worker.values())
         error = next(iter(by_worker.values())).error
-        text = f"{share:.0%} of the recent calls to {component} failed on {_list([*by_worker])}: {error}"
-        yield Reason("calls_failing", component, text)
+        text = f"{share:.0%} of the recent {noun} {component} failed on {_list([*by_worker])}: {error}"
+        yield Reason(kind, component, text)
 
 
 def _judge_forecasts(forecasts: list[tuple[str, Forecast]]) -> Iterator[Reason]:
@@ -236,6 +259,8 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
             yield Reason("messages_set_aside", component, _describe(component, piles.set_aside, "set-aside message"))
         if piles.overdue.age > LATE_SECONDS:
             yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
+        if piles.deadlock:
+            yield Reason("limit_deadlock", component, piles.deadlock)
         if isinstance(piles.stuck, str):
             yield Reason("unknown", component, f"the stuck runs of {component} are unknown: {piles.stuck}")
         elif piles.stuck is not None and piles.stuck.count:

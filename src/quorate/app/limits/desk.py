@@ -15,7 +15,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, Protocol, final
 
+import msgspec
+
 from quorate.app.calling.caller import Caller
+from quorate.app.health.status import LimitLoad
 from quorate.app.limits.queue import WaitQueue
 from quorate.app.limits.records import GRANTED, RELEASED, STARTED, WAITING, Bounds, LimitStatus, Turns, Waiter
 from quorate.app.model.definition import Definition
@@ -103,8 +106,10 @@ class LocalDesk(Desk):
 
     def note_ask(self, waiter: Waiter) -> None:
         """See :class:`Desk`."""
+        has_others = bool(self._queue.lanes)
         self._queue.add(waiter)
-        self._grant()
+        if not has_others:  # otherwise no place is free, or the next pass of the event loop grants it
+            self._grant()
 
     def note_release(self, waiter: Waiter) -> None:
         """See :class:`Desk`. A run may release many tickets in a row, which must not get each other's places."""
@@ -180,11 +185,12 @@ class RemoteDesk(Desk):
             self._must_reopen.clear()
             session, _ = self._opened_for = self._parties()
             link = tasks.start(self._listen(session, next(self._links), pause))
-            link.add_done_callback(lambda task: task.cancelled() or self._must_reopen.set())
+            link.add_done_callback(lambda _: self._must_reopen.set())
             try:
                 await self._must_reopen.wait()
             finally:
                 link.cancel()
+            await asyncio.wait([link])
             pause = RETRY_SECONDS if self._is_open else min(2 * pause, RETRY_SECONDS_MAX)
             self._is_open = False
 
@@ -291,9 +297,10 @@ class Desks:
         """Whether news are on their way between a desk and a keeper."""
         return any(part.is_busy for part in (*self.by_component.values(), *self.keepers))  # type: ignore[attr-defined]
 
-    def summaries(self) -> tuple[LimitStatus, ...]:
+    def loads(self) -> dict[str, LimitLoad]:
         """Return the numbers of the limits whose keepers are here."""
-        return tuple(keeper.summary() for keeper in self.keepers)
+        statuses = [keeper.summary() for keeper in self.keepers]
+        return {one.name: msgspec.convert(one, LimitLoad, from_attributes=True) for one in statuses}
 
     def _tell_keepers(self) -> None:
         for keeper in list(self.keepers):

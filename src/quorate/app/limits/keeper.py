@@ -93,7 +93,11 @@ class Keeper(Component[None]):
     async def on_activate(self) -> None:
         """Read the runs and the recent starts."""
         state, environment = self._activation.state, self._activation.environment
-        self._name, self._table, self._clock = state.definition.name, self.desks.watcher.table, environment.runtime.clock
+        self._name, self._table, self._clock = (
+            state.definition.name,
+            self.desks.watcher.table,
+            environment.runtime.clock,
+        )
         self._queue = WaitQueue(Bounds())
         self._links: dict[int, _Link] = {}
         self._runs: dict[str, Waiter] = {}
@@ -199,6 +203,8 @@ class Keeper(Component[None]):
                 self._unstarted.discard(ticket)
                 self._queue.remove(ticket)
             self._grant()
+            if self._record.unstarted and not self._unstarted and self._may_act():  # or a move would count them again
+                self._write(self._with_record(Changes()))
         return True
 
     def _add_tickets(self, link: _Link, session: int, tickets: list[Waiter]) -> None:
@@ -303,7 +309,9 @@ class Keeper(Component[None]):
     async def rivals(self, group: str | None) -> list[tuple[str, list[str]]]:
         """Return the groups of some queued runs, or one group, each with the runs that hold all the places for it."""
         queue = self._queue
-        groups = [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
+        groups = (
+            [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
+        )
         is_full, by_group = len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]()
         for holder in queue.holders:
             by_group.setdefault(holder.group, []).append(holder)
@@ -348,7 +356,9 @@ class Keeper(Component[None]):
         if now < self._record.paused_until:
             self._set_alarm(self._record.paused_until)
             return
-        rooms = [(count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates]
+        rooms = [
+            (count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates
+        ]
         granted = queue.grant(min([GRANTS_MAX, *(room for room, _ in rooms)]), time.monotonic())
         if full := [per for room, per in rooms if room <= len(granted)]:
             self._set_alarm(min(self._starts.next_room(now, per) for per in full))
@@ -392,7 +402,9 @@ class Keeper(Component[None]):
             self._add_starts(1)
 
     def _add_starts(self, count: int) -> None:
-        if count and (windows := [per for _, per in self._queue.bounds.rates]):
+        if not self._has_heard_all:  # the rate may not be known yet
+            self._record.unstarted += count
+        elif count and (windows := [per for _, per in self._queue.bounds.rates]):
             self._starts.add(self._clock.now(), count, shortest=min(windows), longest=max(windows))
 
     # Storing

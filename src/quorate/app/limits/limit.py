@@ -62,7 +62,9 @@ class Limit:
             raise ConfigError(f"invalid name of a limit {name!r}: use 1 to 64 letters, digits, '-' and '_'")
         for option, value in (("concurrency", concurrency), ("per_group", per_group)):
             if value is not None and not _is_count(value):
-                raise ConfigError(f"invalid {option}={value!r} of the limit {name}: expected a whole number, at least 1")
+                raise ConfigError(
+                    f"invalid {option}={value!r} of the limit {name}: expected a whole number, at least 1"
+                )
         if rate is not None and not isinstance(rate, Rate):
             raise ConfigError(f"invalid rate={rate!r} of the limit {name}: write rate=q.Rate(50, per=1)")
         if not (concurrency or per_group or rate):
@@ -74,7 +76,7 @@ class Limit:
         """Those of the workers in this process, by the threads of their runtime, which its copies share."""
 
     def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> Place:
-        """Hold a place during a block of a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
+        """Hold a place in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
 
         ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
 
@@ -175,7 +177,7 @@ def define_keeper(app: Declarer, name: str) -> Definition:
 def retired_limits(
     app: Declarer, definitions: Mapping[str, Definition], declarations: Mapping[str, Declaration]
 ) -> dict[str, Definition]:
-    """Return the limits that an earlier version of the program has declared. A worker hosts them, to let their runs go."""
+    """Return the limits that only other versions of the program declare. Workers host them, to let their runs go."""
     names = [name for name, one in declarations.items() if name.startswith(PREFIX) and one.kind == "singleton"]
     return {name: define_keeper(app, name.removeprefix(PREFIX)) for name in names if name not in definitions}
 

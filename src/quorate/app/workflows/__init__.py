@@ -18,6 +18,8 @@
     replay.py      runs the user's code against outcomes, without any I/O, in the event loop of loop.py
     cancellation.py, timers.py, patches.py, bugs.py   the parts of a replay;  steps.py: what it hands to the driver
     outputs.py     q.Output and its reader;  output_log.py: the stored items;  emitter.py: those of an attempt
+    admission.py   the options of start, and queued runs;  deadlock.py: those that can never begin
+    places.py      the steps that wait for a limit;  failing.py: the share of failing steps and runs
     mapping.py     q.map
     logs.py        q.logger and q.is_replaying
     program.py     the types, steps and signals of a workflow;  journal.py: the stored format

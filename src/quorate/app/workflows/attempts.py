@@ -10,13 +10,13 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS, WAIT_SECONDS
+from quorate.app.core._core import MESSAGE_SECONDS
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.wire import STEP, Call, Extra
@@ -24,6 +24,7 @@ from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
+from quorate.app.limits.desk import Ticket
 from quorate.app.model.context import current
 from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
@@ -42,6 +43,8 @@ __all__ = ["Attempt", "Site"]
 
 FAILURES_KEPT: Final = 10
 PREVENTED_SECONDS_MAX: Final = 10.0
+TURN_SECONDS: Final = HOLD_SECONDS / 2
+"""How long a call keeps its position at a busy key. It must not outlive the result of a copy that ran before it."""
 _NONE: Final = msgspec.msgpack.encode(None)
 
 
@@ -81,6 +84,7 @@ class Attempt:
         "key",
         "step",
         "task",
+        "tickets",
     )  # fmt: skip
 
     task: asyncio.Task[None]
@@ -103,6 +107,8 @@ class Attempt:
         self._instance = instance
         self._interruptible: asyncio.Task[Any] | None = None
         self._trial: Trial | None = None
+        self.tickets: Sequence[Ticket] = ()
+        """Its places in limits."""
 
     @property
     def can_outlast_move(self) -> bool:
@@ -209,14 +215,12 @@ class Attempt:
 
     async def _run_step(self) -> None:
         site, entry = self._site, self.entry
-        limits = site.engine.limits(site.program, self.step)
+        uses_thread = self.step.method.uses_thread
         needs_trial = self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds
-        if not (limits or needs_trial):
+        if not (uses_thread or needs_trial):
             await self._invoke()
             return
-        async with contextlib.AsyncExitStack() as stack:
-            for limit in limits:
-                await stack.enter_async_context(limit)
+        async with site.engine.threads[site.program] if uses_thread else contextlib.nullcontext():
             if site.engine.is_stopping or (needs_trial and not await self._begin_trial()):
                 return
             entry.started = site.engine.clock.now()
@@ -284,6 +288,9 @@ class Attempt:
         failure: CallFailed | None = None
         decision: RetryAfter | GiveUp | None = None
         self.is_executing = True
+        site.engine.step_failures[program].total += 1
+        for ticket in self.tickets:
+            ticket.start()
         try:
             if extensions.middleware or extensions.observers:
                 call = CallInfo(
@@ -321,6 +328,9 @@ class Attempt:
         elif failure._is_prevented:
             self._prevent(failure)
         else:
+            if not failure._declared:
+                text = f"{step.name}: {failure.original.type}: {failure.original.text}"
+                site.engine.step_failures[program].add(shorten(text), site.engine.clock.now())
             self._fail(failure, step.policy.retry, is_last=decision is not None)
 
     def _time_out(self) -> None:
@@ -398,7 +408,7 @@ class Attempt:
         workers = engine.table.workers.values()
         if not any(method.component in worker.offers for worker in workers):
             raise Unreachable(f"no worker hosts {method.component}: start one")
-        seconds = (method.timeout or MESSAGE_SECONDS) + (WAIT_SECONDS if step.kind == "call" else 0.0)
+        seconds = (method.timeout or MESSAGE_SECONDS) + (TURN_SECONDS if step.kind == "call" else 0.0)
         call = Call(0, method.path, reference.key, reference.slot, 0, seconds, arguments)
         call.signature = method.signature
         call.extra = extra = Extra(step.headers)

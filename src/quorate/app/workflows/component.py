@@ -13,6 +13,8 @@ import msgspec
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
+from quorate.app.limits.limit import Limit
+from quorate.app.limits.records import check_group
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
@@ -23,6 +25,7 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
+from quorate.app.workflows import admission
 from quorate.app.workflows.answers import HeldAnswer
 from quorate.app.workflows.driver import Driver
 from quorate.app.workflows.engine import Engine
@@ -35,6 +38,7 @@ from quorate.app.workflows.journal import (
     JournalEntry,
     Parent,
     RunRecord,
+    StartOptions,
     Status,
     WorkflowStatus,
 )
@@ -42,7 +46,7 @@ from quorate.app.workflows.output_log import OutputPage
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.program import POLICY, Program
 from quorate.app.workflows.repair import find_position
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.stored import DEADLINE, StoredRun
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import (
     ConfigError,
@@ -63,7 +67,10 @@ __all__ = ["JournalPage", "Runs", "define_workflow", "find_runs"]
 IDLE_SECONDS: Final = 10.0
 """How long the record of a run that is not loaded stays in memory."""
 PAGE_BYTES: Final = 1 << 20
-_INTERNAL: Final = ("on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items")
+_INTERNAL: Final = (
+    "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
+    "record",
+)  # fmt: skip
 """Middleware and observers do not see these."""
 _LATER_NAMES: Final = {"resume", "events", "execute", "_execute", "__getattr__"}
 """Methods of the handle that Quorate 0.3 did not have, and that a step may therefore be named after."""
@@ -97,7 +104,7 @@ class Runs(Component[str]):
     """The remote interface of one run. Each workflow has a subclass with a ``start`` for its input."""
 
     schema = SCHEMA
-    by_status = Index(RunRecord, lambda record: (record.status, record.started))
+    by_status = Index(RunRecord, lambda record: ("queued" if record.is_queued else record.status, record.started))
 
     engine: Engine
     __quorate_program__: ClassVar[Program] = None  # type: ignore[assignment]
@@ -126,9 +133,11 @@ class Runs(Component[str]):
             return
         self.__quorate_program__.extensions.resume(stored.record.headers)
         stored.state.reminding = None  # the record says when a reminder ends
-        if stored.record.ended is not None:
+        if name in admission.REMINDERS:
+            await self._on_option_due(name.encode())
+        elif stored.record.ended is not None:
             await stored.clean_up()
-        elif stored.record.status != "stuck" or stored.record.epoch != self.epoch:
+        elif not stored.record.is_queued and (stored.record.status != "stuck" or stored.record.epoch != self.epoch):
             if self._driver is None:
                 if self.engine.failing_since is not None:
                     await stored.save()  # if this fails too, the reminder backs off before a useless replay
@@ -144,9 +153,27 @@ class Runs(Component[str]):
                 driver.start()
             self._driver.poke()
 
+    async def _on_option_due(self, reminder: bytes) -> None:
+        """End the delay of ``after=``, or cancel the run at its deadline. A reminder is no transaction by itself."""
+        stored, state, context = self._stored, self._activation.state, current.get()
+        assert context is not None, "a reminder is an invocation"
+        state.begin(context)
+        try:
+            await state.set_reminder(reminder, None)
+            if reminder == DEADLINE:
+                await self._cancel(is_late=True)
+            elif fields := await admission.end_delay(stored, self.__quorate_program__, self.engine.clock.now()):
+                await self._wake(**fields)
+            state.commit()
+        except BaseException:
+            state.abort()
+            raise
+        await state.wait_until_durable()
+
     def _create_driver(self, *, was_waiting: bool = False) -> Driver:
         site = (self.engine, self.__quorate_program__, self._activation, self._stored)
-        return Driver(*site, self, was_waiting=was_waiting or self._stored.record.is_waiting)
+        record = self._stored.record  # a parked run has waits, and no attempt has begun since they were stored
+        return Driver(*site, self, was_waiting=was_waiting or record.is_waiting or record.waits != ())
 
     def on_driver_stop(self, driver: Driver | None) -> None:
         """See :class:`Owner`."""
@@ -170,7 +197,10 @@ class Runs(Component[str]):
                 self._activation.end_if_idle()
 
     async def _wake(self, **fields: Any) -> None:
-        """Change the record, and notify the run's driver. A stuck run stays as it is."""
+        """Change the record, and notify the run's driver. A stuck or queued run stays as it is."""
+        if self._stored.record.is_queued and "is_queued" not in fields:
+            await self._stored.save(**fields)
+            return
         was_waiting = self._stored.record.is_waiting
         await self._stored.save(is_waiting=False, **fields)
         if self._driver is None and self._stored.record.status == "running":
@@ -190,7 +220,7 @@ class Runs(Component[str]):
 
     # For programs
 
-    async def _start(self, input: Any) -> None:
+    async def _start(self, input: Any, options: StartOptions | None = None) -> None:
         program, stored, context = self.__quorate_program__, await self._load(), current.get()
         if context is not None and context.call_id is not None:
             self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
@@ -198,7 +228,13 @@ class Runs(Component[str]):
             if not stored.exists:
                 data = program.encode(input, program.input_type, "the input")
                 stored.check_size(data, "the input")
+                if has_options := options is not None or program.limit is not None:
+                    await admission.require_finalized(stored, program)
                 entry = await stored.start(data, *program.describe_input(input), program.extensions.outgoing_headers())
+                if has_options:
+                    await admission.apply_options(stored, program, options or StartOptions())
+                    if stored.record.is_queued:
+                        return
                 self._driver = self._create_driver()
                 self._driver.start(entry)
                 return
@@ -239,14 +275,24 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
-        record = await self._record()
-        if record.ended is None and not record.cancel:
+        await self._record()
+        await self._cancel(is_late=False)
+
+    async def _cancel(self, *, is_late: bool) -> None:
+        record = self._stored.record
+        if record.is_queued:
+            await admission.cancel_queued(self._stored, is_late=is_late)
+            self.on_driver_stop(self._driver)
+        elif record.ended is None and not record.cancel:
             await self._wake(cancel="requested")
 
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
-        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, await self._record())
+        status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._record())
+        if record.is_queued:
+            reason = record.limit and await self.engine.find_deadlock(record.limit, record.group)
+            return msgspec.structs.replace(status, reason=reason).for_any_caller()
         return status if self._driver is None else msgspec.structs.replace(status, steps=self._driver.steps)
 
     @stream
@@ -269,6 +315,7 @@ class Runs(Component[str]):
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:
             doing = "it is stuck" if record.status == "stuck" else "it is still running"
+            doing = "it is still queued" if record.is_queued else doing
             yield JournalEntry("end", f"{doing} at {record.line}: {record.reason}" if record.reason else doing, 0.0)
 
     @stream
@@ -304,11 +351,11 @@ class Runs(Component[str]):
         with _refusing():
             if arguments:
                 existed = (await self._load()).exists
-                await self._start(*self.__quorate__.methods["start"].decode_arguments(arguments))
+                await self._start(self.__quorate__.methods["start"].decode_arguments(arguments)[0], parent.options)
                 if existed:
                     return False
             await self._record()
-            await self._stored.add_parent(parent)
+            await self._stored.add_parent(msgspec.structs.replace(parent, options=None) if parent.options else parent)
         return True
 
     @call(idempotent=True, retry=Retry(attempts=None))
@@ -325,6 +372,22 @@ class Runs(Component[str]):
             await self._wake()
             if self._driver is not None:
                 self._driver.add_child(step, outcome)
+
+    # For limits
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    async def admit(self, token: str, must_confirm: bool) -> None:
+        """Begin a queued run, unless it has left that queue."""
+        stored, program = await self._load(), self.__quorate_program__
+        if stored.exists and stored.record.is_queued and stored.record.token == token:
+            program.extensions.resume(stored.record.headers)
+            if fields := await admission.admit(stored, program, must_confirm, self.engine.clock.now()):
+                await self._wake(**fields)
+
+    @stream
+    async def record(self) -> AsyncIterator[RunRecord]:
+        """Yield the record, for the search for a deadlock."""
+        yield await self._record()
 
     # For operators
 
@@ -348,6 +411,13 @@ class Runs(Component[str]):
                 break
             page.entries[name] = entry
         return page
+
+    @read
+    async def last_items(self, count: int) -> dict[str, OutputPage]:
+        """Return the end of each output."""
+        await self._record()
+        log = self._stored.outputs
+        return {name: await log.read_last(name, count) for name in self.__quorate_program__.outputs} if log else {}
 
     @call(idempotent=True)
     async def resume(self) -> None:
@@ -376,6 +446,8 @@ class Runs(Component[str]):
             if record.ended is not None and record.parents:
                 raise Overloaded(f"{shown} is still sending its failure to the runs that wait for it: try again")
             await stored.begin_repair(from_step, position)
+            if record.ended is not None:
+                await admission.queue_again(stored, self.__quorate_program__, self.engine.clock.now())
             await self._wake()
 
     async def _would_be_stuck(self) -> bool:
@@ -396,6 +468,8 @@ class Runs(Component[str]):
         await self._record(is_running=True)
         if self._driver is not None:
             self._driver.end()
+        if places := self.engine.parking.find(self._activation.owned, self._activation.key):
+            places.release_all()
         await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
         self.on_driver_stop(self._driver)
 
@@ -413,7 +487,7 @@ def _release(waiter: asyncio.Future[None]) -> None:
 
 def define_workflow(
     app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
-    where: tuple[str, ...],
+    where: tuple[str, ...], limit: Limit | None,
 ) -> Definition:  # fmt: skip
     """Return the component of a workflow. Raises ConfigError."""
     types = _check_class(cls)
@@ -422,7 +496,8 @@ def define_workflow(
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs)
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
+    admission.check_limits(program)
 
     async def start(self: Runs, input: Any) -> None:
         await self._start(input)
@@ -431,10 +506,20 @@ def define_workflow(
         await self._start(input)
         self._answer_at_end()
 
+    async def start_with(self: Runs, input: Any, options: StartOptions) -> None:
+        await self._start(input, options)
+
+    async def execute_with(self: Runs, input: Any, options: StartOptions) -> None:
+        await self._start(input, options)
+        self._answer_at_end()
+
     members: dict[str, Any] = {"__quorate_program__": program}
-    for method, result in (start, None), (execute, JournalEntry | None):
-        method.__annotations__ = {"input": program.input_type, "return": result}
+    methods: list[Any] = [start, start_with, execute, execute_with]
+    for method, result in zip(methods, (None, None, JournalEntry | None, JournalEntry | None), strict=True):
+        method.__annotations__ |= {"input": program.input_type, "return": result}
         members[method.__name__] = call(idempotent=True)(starts_run(method))
+    if limit is not None or program.step_limits:  # other workflows rarely have groups, and do not pay for the index
+        members["by_group"] = Index(RunRecord, _group_term)
     component = type(cls.__name__, (Runs,), members)
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
@@ -443,6 +528,10 @@ def define_workflow(
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL)
     cls.__quorate__ = definition
     return definition
+
+
+def _group_term(record: RunRecord) -> tuple[str, str, float] | None:
+    return (record.group, "queued" if record.is_queued else record.status, record.started) if record.group else None
 
 
 def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
@@ -469,7 +558,7 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
     raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")
 
 
-def find_runs(cls: type[Workflow[Any, Any]], status: Status | None) -> Listing[WorkflowStatus]:
+def find_runs(cls: type[Workflow[Any, Any]], status: Status | None, group: str | None) -> Listing[WorkflowStatus]:
     """See :meth:`App.runs`."""
     definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
     if definition is None:
@@ -477,8 +566,13 @@ def find_runs(cls: type[Workflow[Any, Any]], status: Status | None) -> Listing[W
     if status is not None and status not in get_args(Status):
         raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
 
+    name = check_group(group)
+    has_index = name and "by_group" in definition.indexes
+    index, parts = (definition.cls.by_group, [name, status]) if has_index else (definition.cls.by_status, [status])
+
     async def statuses() -> AsyncIterator[WorkflowStatus]:
-        async for id, record in definition.cls.by_status.find(*filter(None, [status])):
-            yield WorkflowStatus.of(definition.name, id, record)
+        async for id, record in index.find(*filter(None, parts)):
+            if name in ("", record.group):
+                yield WorkflowStatus.of(definition.name, id, record)
 
     return Listing(statuses())

@@ -15,8 +15,20 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
 from quorate.app.workflows.component import JournalPage, Runs
-from quorate.app.workflows.journal import END, INPUT, Journal, JournalEntry, Kind, Status, WorkflowStatus, to_datetime
-from quorate.errors import InvalidArgument
+from quorate.app.workflows.journal import (
+    END,
+    INPUT,
+    Journal,
+    JournalEntry,
+    Kind,
+    Parent,
+    Status,
+    WorkflowStatus,
+    to_datetime,
+)
+from quorate.app.workflows.output_log import OutputPage
+from quorate.app.workflows.outputs import Retried
+from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["AttemptReport", "RunControl", "RunReport", "StepReport", "export_journal", "read_journal", "workflows_of"]
 
@@ -146,6 +158,20 @@ class RunControl:
             [RepairReport(to_datetime(one.at), one.status, one.from_step, one.position) for one in record.repairs],
         )
 
+    async def outputs(self, workflow: str, id: str, count: int) -> dict[str, list[tuple[int, Any]]]:
+        """Return the last items of each output of a run with their numbers, as plain data or as ``Retried``."""
+        try:
+            pages: dict[str, OutputPage] = await self._at(workflow, id).last_items(count)
+        except Unsupported:  # a worker of Quorate 0.3
+            return {}
+        return {
+            name: [
+                (number, Retried(item) if isinstance(item, tuple) else _plain(item))
+                for number, item in enumerate(page.items, page.after + 1)
+            ]
+            for name, page in pages.items()
+        }
+
     async def signal(
         self, workflow: str, id: str, name: str, value: Any, *, idempotency_key: str | None = None
     ) -> None:
@@ -203,7 +229,7 @@ def _report_of(entry: JournalEntry, state: Any) -> StepReport:
 
 def _without_parent(arguments: bytes) -> bytes:
     try:
-        return msgspec.msgpack.decode(arguments, type=tuple[tuple[str, bytes, str, str], bytes])[1]
+        return msgspec.msgpack.decode(arguments, type=tuple[Parent, bytes])[1]
     except msgspec.DecodeError:  # a method of a component has that name
         return arguments
 

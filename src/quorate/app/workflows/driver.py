@@ -117,6 +117,7 @@ class Driver:
         self._storing: AnyAttempt | None = None
         self._gone: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
+        self._is_parked = False
         self._steps = self._create_steps()
 
     # For the component
@@ -144,6 +145,14 @@ class Driver:
 
     def end(self) -> None:
         """Stop, because the running transaction ends the run."""
+        if (outcome := self._stored.last_entry) is not None:  # otherwise an operator ends it
+            (failures := self._engine.run_failures[self._program]).total += 1
+            if (
+                outcome.error is not None
+                and outcome.error.kind != "declared"
+                and self._stored.record.status == "failed"
+            ):
+                failures.add(outcome.error.message, outcome.started)
         self._steps.forget_remote()
         self.stop()
         self._owner.on_driver_stop(self)
@@ -159,6 +168,7 @@ class Driver:
         yield from ((key, attempt.entry) for key, attempt in self._steps.running.items())
         if self.is_loaded:
             yield from ((key, entry_of(step)) for key, step in self.replay.waits.items())
+            yield from self._steps.places.entries(self.replay.steps) if self._steps.places else ()
 
     @property
     def steps(self) -> int:
@@ -325,7 +335,7 @@ class Driver:
         return None
 
     def _rest(self) -> Work:
-        if self._position < LINGER_STEPS or self._engine.replays_always:
+        if self._position < LINGER_STEPS or self._engine.replays_always or self._steps.has_work:
             return self._stop_resting()
         del self._engine.busy[self]
         self._next = Driver._stop_resting
@@ -334,9 +344,12 @@ class Driver:
     def _stop_resting(self) -> Work:
         if self.state != "resting":
             return None
+        if self._steps.places is not None and self._steps.has_work:  # a step has got its place meanwhile
+            self.state = "resuming"
+            return None
         if (fault := self.unload()) is not None:
             return self._in_turn(lambda: self._become_stuck(fault))
-        self.state = "stopped"
+        self.state, self._is_parked = "stopped", self._steps.places is not None and self._steps.park()
         return None
 
     def _settle(self) -> Work:
@@ -363,7 +376,7 @@ class Driver:
         del self._hold, self._steps.site  # leaves no cycle
         if self._gone is not None:
             self._gone.set_result(None)
-        is_at_rest = record.is_waiting or record.status != "running"
+        is_at_rest = record.is_waiting or record.status != "running" or self._is_parked
         is_settled = is_at_rest and self._failure is None and self._stored.state.refusal is None
         self._owner.on_driver_gone()
         if activation.owned.closing or is_settled:
@@ -522,6 +535,7 @@ class Driver:
         if (
             ending is None or ending.is_restart or ending.size > stored.value_max or not stored.is_prepared
             or replay.fault or replay.has_new_patches or record.parents or record.cancel or record.has_ignored_cancel
+            or record.limit or record.deadline is not None
         ):  # fmt: skip
             return self._commit_in_turn()
         changes = stored.state.edit()
@@ -636,6 +650,9 @@ class Driver:
         fields.update(status="running", is_waiting=is_waiting, waits=(), timer=None)
         if is_waiting:
             shown = itertools.chain(steps.paused.values(), map(entry_of, replay.waits.values()))
+            if steps.places:  # the next owner has to load the run, to ask for them again
+                shown = itertools.chain((entry for _, entry in steps.places.entries(replay.steps)), shown)
+                fields["is_waiting"] = False
             timer = min(self._waits.next_time, steps.next_time)
             fields.update(
                 waits=tuple(entry.summary() for entry in itertools.islice(shown, WAITS_SHOWN)),

@@ -5,23 +5,29 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Protocol, final
+from typing import Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
+from quorate.app.core.records.failures import RecentCalls
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
+from quorate.app.limits.desk import Desks
+from quorate.app.limits.records import PREFIX
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
+from quorate.app.workflows.deadlock import DeadlockFinder
 from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
+from quorate.app.workflows.failing import Failures
 from quorate.app.workflows.journal import AttemptToken
+from quorate.app.workflows.places import Parking
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import Budget
-from quorate.app.workflows.replay import Step, runtime_for_runs
+from quorate.app.workflows.replay import runtime_for_runs
 from quorate.app.workflows.retention import Retention
 
 __all__ = ["Engine", "programs_of"]
@@ -29,6 +35,7 @@ __all__ = ["Engine", "programs_of"]
 LOADING_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
+SEARCH_SECONDS: Final = 2.0
 
 
 class BusyRun(Protocol):
@@ -52,7 +59,7 @@ class Engine:
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
-        resources: Resources, worker_name: Callable[[], str],
+        resources: Resources, worker_name: Callable[[], str], desks: Desks | None,
     ) -> None:  # fmt: skip
         self.dispatcher: Final = dispatcher
         self.poison: Final[PoisonDetector] = host.poison
@@ -79,9 +86,13 @@ class Engine:
         self.is_stopping = False
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
+        self.parking: Final = Parking(host, dispatcher, desks)
+        self.threads: Final = {program: asyncio.Semaphore(THREADS) for program in programs}
+        self.step_failures: Final = {program: Failures() for program in programs}
+        self.run_failures: Final = {program: Failures() for program in programs}
+        self._definitions = host.definitions
         self._is_alive = host.is_alive
         self._worker_name = worker_name
-        self._limits: dict[Program | Callable[..., Any], asyncio.Semaphore] = {}
         self._ready: list[BusyRun] = []
         self._variables = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
@@ -129,14 +140,21 @@ class Engine:
         self.failing_since = self.failing_since or now
         return now + min(max(now - self.failing_since, RETRY_SECONDS), RETRY_SECONDS_MAX)
 
-    def limits(self, program: Program, step: Step) -> list[asyncio.Semaphore]:
-        """Return the semaphores that an attempt needs: its step's ``concurrency=``, and its workflow's threads."""
-        limits = []
-        if step.policy.concurrency is not None:
-            limits.append(self._limit(step.policy.function, step.policy.concurrency))
-        if step.method.uses_thread:
-            limits.append(self._limit(program, THREADS))
-        return limits
+    def recent_failures(self) -> tuple[dict[str, RecentCalls], ...]:
+        """Return the recent attempts and the recent ends of runs, each by workflow."""
+        now, both = self.clock.now(), (self.step_failures, self.run_failures)
+        return tuple({program.name: one.recent(now) for program, one in counts.items()} for counts in both)
 
-    def _limit(self, owner: Program | Callable[..., Any], size: int) -> asyncio.Semaphore:
-        return self._limits.get(owner) or self._limits.setdefault(owner, asyncio.Semaphore(size))
+    async def find_deadlocks(self) -> dict[str, str]:
+        """Return the deadlocks of the limits of workflows, by the limit's component."""
+        limits = {program.limit.name for program in self.resources if program.limit is not None}
+        return {PREFIX + name: await self.find_deadlock(name) for name in limits}
+
+    async def find_deadlock(self, limit: str, group: str | None = None) -> str:
+        """Return the description of a deadlock, or an empty text. The search may lead back to the run that asks."""
+        search = DeadlockFinder(self.caller, self._definitions).find(limit, group)
+        task = self.environment.tasks.new_context().run(asyncio.ensure_future, search)
+        try:
+            return task.result() if (await asyncio.wait([task], timeout=SEARCH_SECONDS))[0] else ""
+        finally:
+            task.cancel()

@@ -11,16 +11,23 @@ import time
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final, overload
 
+import msgspec
+
 from quorate.app.calling.reference import Reference
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core._core import new_message
+from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.limits.records import check_group, check_priority
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
+from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.answers import HOLD_SECONDS
-from quorate.app.workflows.journal import JournalEntry, WorkflowStatus
+from quorate.app.workflows.journal import JournalEntry, StartOptions, WorkflowStatus
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
@@ -94,6 +101,24 @@ def _outcome_method(workflow: str) -> Method:
     return Method(workflow, "result", read(outcome), Codec())
 
 
+def _start_options(
+    *, group: str | None = None, priority: int | None = None, after: Duration | None = None,
+    deadline: Duration | None = None,
+) -> StartOptions:  # fmt: skip
+    return StartOptions(
+        check_group(group), None if priority is None else check_priority(priority),
+        0.0 if after is None else min(seconds_to_wait(after, "after"), FOREVER_SECONDS),
+        None if deadline is None else min(seconds_to_wait(deadline, "deadline"), FOREVER_SECONDS),
+    )  # fmt: skip
+
+
+def _message_with_options(run: object, sender: StateView, input: Any, **options: Any) -> StoredMessage:
+    """Return the message for ``self.send(run.start, input, group=...)``."""
+    target = SimpleNamespace(__self__=run, __name__="start_with")
+    message = new_message(sender, target, (input, _start_options(**options)), {})
+    return msgspec.structs.replace(message, method="start_with")
+
+
 async def _one_after_another(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, T]) -> T:
     with contextlib.closing(second):
         await first
@@ -146,34 +171,62 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def _with(self, timeout: float, idempotency_key: str | None) -> object:
         return WorkflowHandle(self.definition, self.caller, self.key, self.slot, timeout, idempotency_key)
 
-    def start(self, input: In) -> Coroutine[Any, Any, None]:
-        """Start the run, and return when it is stored. Repeating this does nothing.
+    def start(
+        self, input: In, *, group: str | None = None, priority: int | None = None, after: Duration | None = None,
+        deadline: Duration | None = None,
+    ) -> Coroutine[Any, Any, None]:  # fmt: skip
+        """Start the run, and return when it is stored. Repeating this does nothing, and keeps the first options.
 
-        Raises InvalidArgument if the run was started with another input.
+        :param input: The input of ``run``.
+        :param group: Such as a tenant. In limits, groups take turns. A child has its parent's group by default.
+        :param priority: In limits, higher ones go first. It is 0 by default, or that of the parent.
+        :param after: How long the run stays queued before it begins, or joins the queue of its limit.
+        :param deadline: The run is canceled this long after its start.
+        :raises InvalidArgument: For an invalid option, or if the run was started with another input.
+        :raises Unsupported: If an option or the workflow's limit needs ``quorate app finalize``.
         """
-        return self._call("start", input)  # type: ignore[no-any-return]
+        if group is None and priority is None and after is None and deadline is None:
+            return self._call("start", input)  # type: ignore[no-any-return]
+        options = _start_options(group=group, priority=priority, after=after, deadline=deadline)
+        if isinstance(context := current.get(), RunContext):
+            return context.replay.call(self, self.definition.methods["start"], (input,), {}, options)  # type: ignore[arg-type]
+        return self._call("start_with", input, options)  # type: ignore[no-any-return]
 
-    def execute(self, input: In, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
+    start.__quorate_message__ = _message_with_options  # type: ignore[attr-defined]
+
+    def execute(
+        self, input: In, *, timeout: Duration | None = None, group: str | None = None, priority: int | None = None,
+        after: Duration | None = None, deadline: Duration | None = None,
+    ) -> Coroutine[Any, Any, Out]:  # fmt: skip
         """Start the run, and return its result or raise its error. A short run takes one request.
 
         This is :meth:`start` followed by :meth:`result`, and may be repeated as they may.
 
         :param input: The input of ``run``.
         :param timeout: How long to wait for the end. The run goes on after that. None waits without a limit.
+        :param group: See :meth:`start`, also for ``priority``, ``after`` and ``deadline``.
         :raises InvalidArgument: If the run was started with another input.
         :raises RequestTimeout: If the run has not ended after ``timeout``.
         """
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
         if isinstance(current.get(), RunContext) or seconds <= HOLD_SECONDS:
-            return _one_after_another(self.start(input), self.result(timeout=timeout))
-        return self._execute(input, seconds)
+            start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
+            return _one_after_another(start, self.result(timeout=timeout))
+        if group is None and priority is None and after is None and deadline is None:
+            return self._execute(input, seconds, None)
+        options = _start_options(group=group, priority=priority, after=after, deadline=deadline)
+        return self._execute(input, seconds, options)
 
-    async def _execute(self, input: In, seconds: float) -> Any:
+    async def _execute(self, input: In, seconds: float, options: StartOptions | None) -> Any:
         began = time.monotonic()
-        try:
-            outcome: JournalEntry | None = await self._call("execute", input)
-        except Unsupported:  # a worker of Quorate 0.3
-            outcome = await self._call("start", input)
+        outcome: JournalEntry | None
+        if options is not None:
+            outcome = await self._call("execute_with", input, options)
+        else:
+            try:
+                outcome = await self._call("execute", input)
+            except Unsupported:  # a worker of Quorate 0.3
+                outcome = await self._call("start", input)
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began))
         if outcome.error is not None:

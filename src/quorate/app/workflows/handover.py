@@ -33,6 +33,7 @@ class RemoteAttempt:
     task: asyncio.Task[None]
     can_outlast_move: Final = False
     is_executing: Final = True
+    tickets: Final = ()
 
     def __init__(self, engine: Engine, key: str, entry: JournalEntry, *, is_abandoned: bool) -> None:
         assert entry.runner is not None, "the former owner has stored a token"

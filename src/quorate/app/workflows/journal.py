@@ -32,8 +32,10 @@ __all__ = [
     "PatchMark",
     "Repair",
     "RunRecord",
+    "StartOptions",
     "Status",
     "WorkflowStatus",
+    "describe_queue",
     "shorten",
     "to_datetime",
 ]  # fmt: skip
@@ -52,7 +54,10 @@ KEPT: Final = "kept/"
 """Names in the journal besides those of steps. The last two are prefixes: for the outcomes that children have sent, and
 for the starts of children that a repair has forgotten."""
 
-Status: TypeAlias = Literal["running", "stuck", "completed", "failed", "canceled"]
+_QUEUED: Final = ("admission to the limit", "its start at")
+"""What a queued run waits for. The name of no step or wait begins like this."""
+
+Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 
 
@@ -184,13 +189,29 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
         return JournalEntry(self.kind, self.name, self.started, self.line, until=self.until)
 
 
-class Parent(msgspec.Struct, frozen=True, array_like=True):
+class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The options of ``start``. Durations are in seconds."""
+
+    group: str = ""
+    priority: int | None = None
+    after: float = 0.0
+    deadline: float | None = None
+
+    def for_child_of(self, group: str, priority: int) -> StartOptions:
+        """Return these options with the defaults of a parent."""
+        priority = priority if self.priority is None else self.priority
+        return StartOptions(self.group or group, priority, self.after, self.deadline)
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A run that is sent the outcome of another one. ``step`` is the name of the entry of the step that asked."""
 
     workflow: str
     key: bytes
     incarnation: str
     step: str
+    options: StartOptions | None = None
+    """For the child that this step starts."""
 
 
 class PatchMark(msgspec.Struct, frozen=True, array_like=True):
@@ -251,6 +272,19 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """The most recent repairs."""
     is_repairing: bool = False
     """Whether the journal still has to be changed for the last repair."""
+    group: str = ""
+    priority: int = 0
+    deadline: float | None = None
+    begins: float | None = None
+    """The end of ``after=``."""
+    is_queued: bool = False
+    """Whether the run waits for that time or for its limit. ``status`` is "running", which all callers can read."""
+    limit: str = ""
+    token: str = ""
+    queued_at: float = 0.0
+    """The limit in which the run has or awaits a place, the token of that request, and its time."""
+    admitted: float = 0.0
+    """When a run that was queued has begun. Its code sees that time first."""
     has_results: bool = False
     """Whether a call has left its result in a row, which the erasure has to hide."""
 
@@ -273,7 +307,7 @@ class Journal(msgspec.Struct, frozen=True):
 
 
 class WorkflowStatus(msgspec.Struct, frozen=True):
-    """The state of one run. ``status`` is "running", "stuck", "completed", "failed" or "canceled".
+    """The state of one run. ``status`` is "queued", "running", "stuck", "completed", "failed" or "canceled".
 
     ``reason`` says why the run is stuck or has failed, and ``line`` where. ``waits`` names what a waiting run waits
     for. In a listing, ``steps`` is the number of steps when the run last waited.
@@ -289,13 +323,33 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     waits: tuple[str, ...] = ()
     reason: str = ""
     line: str = ""
+    group: str | None = None
+    priority: int = 0
+
+    def __post_init__(self) -> None:
+        if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED):
+            msgspec.structs.force_setattr(self, "status", "queued")
+
+    def for_any_caller(self) -> WorkflowStatus:
+        """Return a copy that says "running" for "queued", which Quorate 0.3 cannot read. Decoding undoes that."""
+        copy = msgspec.structs.replace(self)
+        msgspec.structs.force_setattr(copy, "status", "running" if self.status == "queued" else self.status)
+        return copy
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
         """Return the status that a record shows."""
         ended = None if record.ended is None else to_datetime(record.ended)
         waits = tuple(entry.name for entry in record.waits)
+        if record.is_queued:
+            waits = (describe_queue(record.limit, record.begins),)
         return cls(
             workflow, id, record.status, to_datetime(record.started), ended, record.steps,
-            bool(record.cancel) and ended is None, waits, record.reason, record.line,
+            bool(record.cancel) and ended is None, waits, record.reason, record.line, record.group or None,
+            record.priority,
         )  # fmt: skip
+
+
+def describe_queue(limit: str, begins: float | None) -> str:
+    """Return what a queued run waits for."""
+    return f"{_QUEUED[0]} {limit}" if limit else f"{_QUEUED[1]} {to_datetime(begins or 0.0):%Y-%m-%d %H:%M:%S} UTC"

@@ -11,15 +11,17 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.limits.desk import Ticket
 from quorate.app.model.clock import Clock
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.handover import RemoteAttempt
 from quorate.app.workflows.journal import KEPT, JournalEntry
+from quorate.app.workflows.places import Places
 from quorate.app.workflows.replay import Replay, Step, is_workflow
 from quorate.errors import QuorateError
 
@@ -43,6 +45,8 @@ class OpenSteps:
         self._due: list[str] = []
         self._inherited: set[str] = set()
         self._kept: dict[str, JournalEntry] = {}
+        self.places: Places | None = None
+        """The steps that wait for a limit, once the run has had one."""
 
     def clear(self) -> None:
         """Forget the steps of an earlier replay, none of which is running."""
@@ -58,6 +62,9 @@ class OpenSteps:
             elif entry.runner is None and key in replay.steps and not entry.position:
                 self.pause(key, entry)
         self.collect(entries, cancel=False)
+        parking, activation = self.site.engine.parking, self.site.activation
+        if parking.parked and (places := parking.find(activation.owned, activation.key)):
+            places.release_all(kept=() if replay.fault else replay.steps)
 
     def collect(self, entries: Mapping[str, JournalEntry], *, cancel: bool) -> bool:
         """Wait for the attempts that go on in other workers, or cancel them. Returns whether there are any."""
@@ -84,8 +91,8 @@ class OpenSteps:
 
     @property
     def has_work(self) -> bool:
-        """Whether an attempt is under way, or is held back only because the worker is stopping."""
-        return bool(self.running or self.finished or self._due)
+        """Whether an attempt is under way, may get its place soon, or is held back because the worker is stopping."""
+        return bool(self.running or self.finished or self._due or (self.places is not None and self.places.is_patient))
 
     def is_due(self, replay: Replay, clock: Clock) -> bool:
         """Return whether an attempt is under way or should start."""
@@ -119,7 +126,11 @@ class OpenSteps:
         due, self._due = self._due, []
         for key in due:
             step = replay.steps[key]
+            is_limited = step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency)
+            if (tickets := self._take_places(step) if is_limited else ()) is None:
+                continue
             attempt = Attempt(self.site, replay.instance, step, self.paused.pop(key, None), key in self._inherited)
+            attempt.tickets = tickets
             self._inherited.discard(key)
             kept = self._kept.pop(key, None)
             if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
@@ -128,6 +139,32 @@ class OpenSteps:
             if (task := self.site.engine.environment.tasks.start_eagerly(self._run(attempt, self.site))) is not None:
                 attempt.task = task
 
+    def _take_places(self, step: Step) -> Sequence[Ticket] | None:
+        """Return the tickets for an attempt, or None while the step has to wait."""
+        if self.places is None:
+            parking, owned, key = self.site.engine.parking, self.site.activation.owned, self.site.activation.key
+            self.places = parking.find(owned, key) or Places(parking, owned, key)
+            self.places.adopt(self._on_turn)
+            self._inherited |= self.places.inherited
+        if step.is_abandoned:
+            self.places.release(step.key)
+            return ()
+        entry = self.paused.get(step.key)
+        return self.places.take(step, self.site.stored.record, (entry and entry.until) or step.since)
+
+    def _on_turn(self, key: str) -> None:
+        if key:
+            self._due.append(key)
+        self.site.on_end(None, None)
+
+    def park(self) -> bool:
+        """Leave the tickets to the worker, because the run is unloaded. Returns whether there are any."""
+        if not self.places:
+            return False
+        self.places.park(self._inherited, self.site.stored.record.timer)
+        self.places = None
+        return True
+
     async def _run(self, attempt: AnyAttempt, site: Site) -> None:
         error = None
         try:
@@ -135,6 +172,8 @@ class OpenSteps:
         except QuorateError as raised:
             error = raised
         finally:
+            for ticket in attempt.tickets:
+                ticket.release()
             if self.running.get(attempt.key) is attempt:  # otherwise it was handed over
                 del self.running[attempt.key]
                 if attempt.has_result:
@@ -158,7 +197,10 @@ class OpenSteps:
             problems.remove(*subject)
 
     def stop(self, is_chosen: Callable[[AnyAttempt], bool] | None = None) -> None:
-        """End attempts without a result, by default all of them."""
+        """End attempts without a result, by default all of them. No step waits for a place afterwards."""
+        if self.places is not None:
+            self.places.release_all()
+            self.places = None
         for attempt in filter(is_chosen, self.running.values()):
             attempt.stop()
 

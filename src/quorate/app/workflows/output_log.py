@@ -289,6 +289,14 @@ class OutputLog:
         page.is_last = has_ended and page.after + len(page.items) == self._summary.ends.get(name, 0)
         return page
 
+    async def read_last(self, name: str, count: int) -> OutputPage:
+        """Return the last durable items, as many of them as fit into a page."""
+        after = max(self._durable.get(name, 0) - count, self._summary.dropped.get(name, 0))
+        page = await self.read(name, after, 0.0, False)
+        if sum(map(len, page.items)) >= PAGE_BYTES and count > 1:
+            return await self.read_last(name, count // 2)
+        return page
+
     async def _scan(self, name: str, after: int) -> AsyncIterator[_Batch]:
         async for _, batch in self._rows.items(f"{name}/", after=_row_name(name, after)):
             yield batch

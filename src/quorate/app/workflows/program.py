@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, final
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
@@ -44,6 +45,7 @@ class StepPolicy(NamedTuple):
     timeout: float
     concurrency: int | None
     on_exhausted: Literal["fail", "stuck"]
+    limit: Limit | None
 
 
 class StepContext(Context):
@@ -69,7 +71,7 @@ class Program:
 
     def __init__(
         self, name: str, cls: type[Any], extensions: Extensions, types: tuple[Any, ...], signals: dict[str, Any],
-        retention: float, outputs: dict[str, Any],
+        retention: float, outputs: dict[str, Any], limit: Limit | None,
     ) -> None:  # fmt: skip
         self.name: Final = name
         self.cls: Final = cls
@@ -79,11 +81,13 @@ class Program:
         """The type of each signal."""
         self.outputs: Final = outputs
         """The type of the items of each output."""
+        self.limit: Final = limit
         self.retention: Final = retention
         members = dict(inspect.getmembers(cls, inspect.isfunction))
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
         }
+        self.step_limits: Final = {name: one.limit for one, name in self._policies.items() if one.limit is not None}
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
         self._methods: dict[Callable[..., Any], Method] = {}

@@ -33,7 +33,7 @@ from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
 from quorate.app.workflows.cancellation import Cancellation, cancel_awaits
-from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, shorten
+from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, StartOptions, shorten
 from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.program import POLICY, Program, StepPolicy
@@ -194,6 +194,8 @@ class Replay:
     def begin(self, input: JournalEntry) -> None:
         """Run the code until it first waits. It inherits only the decimal context of the caller."""
         self.loop.now = input.resumed or input.started
+        if self._record.admitted > self.loop.now:
+            self.loop.now = self._record.admitted
         self._start_main(self._run(input.value))
         self._drain()
 
@@ -310,6 +312,8 @@ class Replay:
 
     def _cancel(self, entry: JournalEntry) -> None:
         text = f"{self.program.name} {self.id!r} was canceled"
+        if self._record.deadline is not None and entry.started >= self._record.deadline:
+            text += " because its deadline has passed"
         if entry.value:
             self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
         elif entry.cancels_tasks and self.can_cancel_bug:
@@ -450,8 +454,8 @@ class Replay:
 
     async def _refuse_call(self) -> None:
         self.refuse(
-            "run() uses a stream, a broadcast, a search, or a reference that was made outside of it: move that into a "
-            "@q.step, or call at() inside run()"
+            "run() uses a stream, a broadcast, a search, a limit, or a reference that was made outside of it: move "
+            "that into a @q.step, or call at() inside run()"
         )
         await self.loop.create_future()
 
@@ -500,17 +504,22 @@ class Replay:
         """Return the coroutine for a call of a ``@step``."""
         return self._await(self._number(self._prepare_step(policy, arguments, named)))
 
-    def call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine for a call of a component or of another run."""
+    def call(
+        self, reference: Reference, method: Method, arguments: Any, named: Any, options: StartOptions | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine for a call of a component or of another run. ``options`` are those of a ``start``."""
         step = self._number(self._prepare_call(reference, method, arguments, named))
         if method.name == "start" and is_workflow(reference):
-            return self._follow(step)
+            return self._follow(step, options)
         return self._await(step)
 
-    async def _follow(self, step: Step) -> None:
+    async def _follow(self, step: Step, options: StartOptions | None = None) -> None:
         """Start a child, or ask one for its outcome. Subscribing now keeps the outcome past the child's retention."""
         step.decode = msgspec.msgpack.decode
-        if await self._await(step, asks_child=True) is not False:  # None: the child has been erased since
+        if self._record.group or self._record.priority:
+            options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
+        parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key, options)
+        if await self._await(step, parent) is not False:  # None: the child has been erased since
             self._children[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
@@ -571,7 +580,7 @@ class Replay:
         if self._begun > STEPS_MAX and not step.is_compensation:
             self.refuse(f"a run has at most {STEPS_MAX:,} steps: call self.restart() before that", step.line)
 
-    async def _await(self, step: Step, *, asks_child: bool = False) -> Any:
+    async def _await(self, step: Step, parent: Parent | None = None) -> Any:
         step.future = self.loop.create_future()
         self._count(step)
         if not self.loop.is_draining:
@@ -585,8 +594,7 @@ class Replay:
             self._begin_after_cancel(step)
         if self._patches.is_watching:
             self._patches.begin(step)
-        if asks_child:
-            parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key)
+        if parent is not None:
             step.method = step.reference.definition.methods["follow"]
             step.arguments = msgspec.msgpack.encode((parent, step.arguments))
         if step.kind in WAITS:

@@ -10,6 +10,7 @@ import msgspec
 
 from quorate.app.core._core import BaseIncomingMessage, Batch, Changes, TooLarge
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import current
 from quorate.app.state.runs import NEXT_OWNER, RUNNING, TIMER, erasure_name
@@ -23,8 +24,11 @@ from quorate.app.workflows.reading import JOURNAL, Budget, JournalReader, has_ro
 from quorate.errors import Overloaded, QuorateError, Unsupported
 from quorate.limits import VALUE_BYTES_MAX
 
-__all__ = ["StoredRun"]
+__all__ = ["DEADLINE", "START", "StoredRun"]
 
+START: Final = b"quorate.start"
+DEADLINE: Final = b"quorate.deadline"
+"""The reminders for ``after=`` and ``deadline=``."""
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
 OVERHEAD_BYTES: Final = 64 << 10
@@ -268,6 +272,8 @@ class StoredRun:
 
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
         """Store the outcome, and send it to a parent. If more parents wait, the timer is due at once."""
+        if self.record.limit or self.record.is_queued or self.record.deadline is not None:
+            fields |= await self._leave()
         await self.prepare()
         outcome = self._create_outcome(value, error)
         if self.record.parents and len(value) + len(error.declared if error else b"") < self.value_max // 2:
@@ -276,7 +282,7 @@ class StoredRun:
         self._add_outcome(self.state.edit(), outcome, fields)
 
     def add_end(self, changes: Changes, value: bytes, error: Error | None, steps: int) -> None:
-        """Add the outcome of a run for which no parent waits to changes."""
+        """Add the outcome of a run to changes, unless it has a parent that waits, a limit or a deadline."""
         self._add_outcome(changes, self._create_outcome(value, error), {"steps": steps})
 
     def _create_outcome(self, value: bytes, error: Error | None) -> JournalEntry:
@@ -298,6 +304,23 @@ class StoredRun:
     def _timer_after(self, ended: float) -> float | None:
         """Return the timer of a run that has told its parents. ``retention.py`` erases those of later versions."""
         return ended + self._program.retention if self.record.version == 1 else None
+
+    async def _leave(self) -> dict[str, Any]:
+        """Return the place in the run's limit, and delete the reminders of its options."""
+        if self.record.limit:
+            await self.tell_limit("leave")
+        for name, time in ((START, self.record.begins), (DEADLINE, self.record.deadline)):
+            if time is not None:
+                await self.state.set_reminder(name, None)
+        return {"is_queued": False, "limit": "", "token": "", "queued_at": 0.0}
+
+    async def tell_limit(self, method: str, *arguments: Any) -> None:
+        """Send a message about this run to the keeper of its limit."""
+        record, address = self.record, self.state.key.address
+        data = _encode((name_run(address.component, record.token, address.key.decode()), *arguments))
+        await self.state.send(
+            StoredMessage(os.urandom(12).hex(), PREFIX + record.limit, b"", "", method, data, self._clock.now())
+        )
 
     async def outcome(self) -> JournalEntry:
         """Return the last entry of a run that has ended."""

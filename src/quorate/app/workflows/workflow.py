@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NoReturn, ParamSpec, TypeVar, overload
 
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
 from quorate.app.model.retry import Retry
@@ -110,6 +111,7 @@ def step(
     retry: Retry = ...,
     timeout: Duration = STEP_SECONDS,
     concurrency: int | None = None,
+    limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
 ) -> Decorator: ...
 def step(
@@ -119,6 +121,7 @@ def step(
     retry: Retry = Retry(),  # noqa: B008
     timeout: Duration = STEP_SECONDS,
     concurrency: int | None = None,
+    limit: Limit | None = None,
     on_exhausted: Literal["fail", "stuck"] = "fail",
 ) -> Any:
     """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
@@ -126,6 +129,7 @@ def step(
     * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
+    * ``limit``: a limit of the app, in which each attempt holds a place. The wait does not count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
     """
@@ -133,6 +137,8 @@ def step(
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise ConfigError(f"invalid concurrency={concurrency!r}: expected a whole number of at least 1, or None")
+    if limit is not None and not isinstance(limit, Limit):
+        raise ConfigError(f"invalid limit={limit!r}: pass the result of app.limit(NAME, concurrency=...)")
     if on_exhausted not in ("fail", "stuck"):
         raise ConfigError(f'invalid on_exhausted={on_exhausted!r}: expected "fail" or "stuck"')
     seconds = to_seconds(timeout, "timeout", may_be_infinite=True)
@@ -140,7 +146,7 @@ def step(
     def decorate(function: Callable[..., Any]) -> Any:
         if not inspect.isfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"@step decorates a method that returns, not {function!r}: write it directly above `def`")
-        policy = StepPolicy(call(function), retry, seconds, concurrency, on_exhausted)
+        policy = StepPolicy(call(function), retry, seconds, concurrency, on_exhausted, limit)
         action = f"the step {function.__name__}()"
 
         @functools.wraps(function, updated=())

@@ -1,0 +1,98 @@
+"""Finds queued runs that can never be admitted, because the holders of their places wait for queued runs.
+
+It asks the limits and the runs when a status or the health is read, so waiting costs nothing. The answers are not a
+snapshot, but a real deadlock does not change.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+from collections.abc import Mapping
+from typing import Any, Final, final
+
+from quorate.app.calling.caller import Caller
+from quorate.app.limits.records import PREFIX, split_run
+from quorate.app.model.definition import Definition
+from quorate.app.model.methods import Method, read
+from quorate.app.values.codec import Codec
+from quorate.app.workflows.journal import RunRecord
+from quorate.errors import QuorateError
+
+__all__ = ["DeadlockFinder"]
+
+ASK_SECONDS: Final = 2.0
+ASKS_MAX: Final = 1000
+"""A search that needs more requests finds nothing."""
+
+
+@functools.cache
+def _record_method(workflow: str) -> Method:
+    """Return the stream ``record`` as a read. Unlike a read, it does not wait for a status that is asking."""
+
+    async def record() -> RunRecord:
+        raise NotImplementedError
+
+    return Method(workflow, "record", read(record), Codec())
+
+
+@final
+class DeadlockFinder:
+    """One search. Whatever it meets again on its way counts as blocked, because that closes a cycle."""
+
+    def __init__(self, caller: Caller, definitions: Mapping[str, Definition]) -> None:
+        self._caller = caller
+        self._definitions = definitions
+        self._seen: set[tuple[str, str]] = set()
+        self._asks = 0
+
+    async def find(self, limit: str, group: str | None = None) -> str:
+        """Return the description of a deadlock of a limit, or of one of its groups, or an empty text."""
+        with contextlib.suppress(QuorateError, LookupError):
+            for name, holders in await self._ask(PREFIX + limit, b"", "rivals", group):
+                self._seen = {(PREFIX + limit, name)}
+                if await self._are_blocked(holders):
+                    workflow, _, id = split_run(holders[0])
+                    return (
+                        f"deadlock: the places of the limit {limit}{name and f' for the group {name!r}'} are held by "
+                        f"runs that wait for queued runs, such as {workflow} {id!r}; give parents and children "
+                        "different limits, raise the limit, or cancel a holder"
+                    )
+        return ""
+
+    async def _ask(self, component: str, key: bytes, method: str, *arguments: Any) -> Any:
+        self._asks += 1
+        if self._asks > ASKS_MAX:
+            raise LookupError("the search is too long")
+        definition = self._definitions[component]
+        reference = self._caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+        chosen = _record_method(component) if method == "record" else definition.methods[method]
+        return await self._caller.call(reference, chosen, arguments, {})
+
+    async def _are_blocked(self, holders: list[str]) -> bool:
+        for workflow, _, id in map(split_run, holders):
+            if not await self._is_blocked(workflow, id, is_holder=True):
+                return False
+        return True
+
+    async def _is_blocked(self, workflow: str, id: str, *, is_holder: bool = False) -> bool:
+        if (workflow, id) in self._seen:
+            return True
+        record: RunRecord = await self._ask(workflow, id.encode(), "record")
+        if record.is_queued:
+            if is_holder or not record.limit:  # its admission is on its way, or it waits for its time
+                return False
+            if (place := (PREFIX + record.limit, record.group)) in self._seen:
+                return True
+            self._seen.add(place)
+            rivals = await self._ask(place[0], b"", "rivals", record.group)
+            return bool(rivals) and await self._are_blocked(rivals[0][1])
+        if not (record.is_waiting and record.waits) or record.timer is not None:
+            return False
+        self._seen.add((workflow, id))
+        for wait in record.waits:
+            child, _, shown_id = wait.name.removesuffix(".result").partition(" ")
+            if wait.kind != "child" or not await self._is_blocked(child, ast.literal_eval(shown_id)):
+                return False
+        return True

@@ -1,0 +1,42 @@
+"""Counts the attempts or the ended runs of one workflow in this worker, and those that failed, for its health."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, final
+
+from quorate.app.core.records.failures import RecentCalls
+from quorate.app.limits.starts import Starts
+from quorate.app.stats.problems import first_line
+
+__all__ = ["Failures"]
+
+WINDOW_SECONDS: Final = 300.0
+
+
+@final
+class Failures:
+    """Add to ``total`` for each attempt or run, so that one that succeeds costs nothing more."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._failures = Starts()
+        self._error = ""
+        self._totals: deque[tuple[float, int]] = deque()
+        self._before = 0
+        """The total at the beginning of the window."""
+
+    def add(self, error: str, now: float) -> None:
+        """Count a failure."""
+        self._failures.add(now, 1, shortest=WINDOW_SECONDS, longest=WINDOW_SECONDS)
+        self._error = first_line(error)
+
+    def recent(self, now: float) -> RecentCalls:
+        """Return the numbers of the last five minutes. Call this every few seconds."""
+        totals = self._totals
+        if not totals or totals[-1][1] != self.total:
+            totals.append((now, self.total))
+        while totals and totals[0][0] <= now - WINDOW_SECONDS:
+            self._before = totals.popleft()[1]
+        failed = self._failures.count(now, WINDOW_SECONDS)
+        return RecentCalls(max(self.total - self._before, failed), failed, self._error if failed else "")

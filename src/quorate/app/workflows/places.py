@@ -1,0 +1,203 @@
+"""The tickets of the steps of one run that wait for a limit, or for their own ``concurrency=``.
+
+A step that has no place has no attempt either. When a run has only such steps for a while, it is *parked*: its driver
+ends, and only the tickets stay. Nothing about them is stored. The run keeps its reminder for the next owner of
+its slot, which replays it and asks again, with the same times and therefore at the same positions in the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable, Container, Iterator
+from typing import Final, TypeAlias, final
+
+from quorate.app.core.records.slots import SlotId
+from quorate.app.delivery.dispatcher import Dispatcher
+from quorate.app.delivery.reminders import LIMIT_SECONDS
+from quorate.app.limits.desk import Desk, Desks, LocalDesk, Ticket
+from quorate.app.model.clock import Alarm
+from quorate.app.runtime.host import Host
+from quorate.app.runtime.invocation import InternalCall
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.state.runs import RUNNING, TIMER
+from quorate.app.workflows.journal import JournalEntry, RunRecord
+from quorate.app.workflows.program import StepPolicy
+from quorate.app.workflows.steps import Step
+from quorate.errors import QuorateError
+
+__all__ = ["Parking", "Places"]
+
+PATIENCE_SECONDS: Final = 1.0
+"""How long a run stays loaded when it only waits for places."""
+TEST_PATIENCE_SECONDS: Final = 0.005
+CLAIM_SECONDS: Final = 5.0
+"""How long a place is kept for a parked run. One that takes longer to load asks again."""
+
+OnTurn: TypeAlias = Callable[[str], None]
+
+
+@final
+class Parking:
+    """The desks of one worker's steps, and the tickets of its parked runs."""
+
+    def __init__(self, host: Host, dispatcher: Dispatcher, desks: Desks | None) -> None:
+        self.parked: Final[dict[SlotId, dict[bytes, Places]]] = {}
+        self.deadlines: Final = host.environment.deadlines
+        self.patience: Final = TEST_PATIENCE_SECONDS if host.storage.clock.is_manual else PATIENCE_SECONDS
+        self.clock: Final = host.environment.runtime.clock
+        self._host = host
+        self._dispatcher = dispatcher
+        self._waking: set[tuple[OwnedSlot, bytes]] = set()
+        self._desks = desks
+        self._by_step: dict[object, list[Desk]] = {}
+        host.listen(self._forget_slot)
+
+    def desks_of(self, policy: StepPolicy) -> list[Desk]:
+        """Return the desks that a step asks, one after another. The places of the app are not held for a local wait."""
+        desks = self._by_step.get(policy.function)
+        if desks is None:
+            desks = self._by_step[policy.function] = [LocalDesk(policy.concurrency)] if policy.concurrency else []
+            if policy.limit is not None:
+                assert self._desks is not None, "the app has declared the limit"
+                desks.append(self._desks.by_component[policy.limit.definition.name])
+        return desks
+
+    def find(self, owned: OwnedSlot, key: bytes) -> Places | None:
+        """Return the tickets of a parked run."""
+        return self.parked.get(owned.slot_id, {}).get(key)
+
+    def wake(self, owned: OwnedSlot, key: bytes) -> None:
+        """Have a run loaded. If that fails, its reminder keeps trying."""
+
+        def check(outcome: asyncio.Future[QuorateError | None] | None) -> None:
+            self._waking.discard((owned, key))
+            if (outcome is None or outcome.result() is not None) and not owned.closing:
+                for name in (RUNNING, TIMER):
+                    self._dispatcher.take(self._dispatcher.scheduler.find(owned, key, "reminder", name))
+
+        if (owned, key) not in self._waking:
+            self._waking.add((owned, key))
+            call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, lambda _, run, state: run.on_reminder(""))
+            call.outcome.add_done_callback(check)
+            try:
+                self._host.invoke(owned, key, call)
+            except QuorateError:
+                check(None)
+
+    def _forget_slot(self, slot_id: SlotId) -> None:
+        for places in list(self.parked.get(slot_id, {}).values()):
+            places.release_all()
+
+
+@final
+class Places:
+    """The waiting steps of one run. While it is loaded, ``on_turn`` gets the key of each that may go on."""
+
+    __slots__ = ("_alarm", "_key", "_on_turn", "_owned", "_parking", "_tickets", "inherited", "is_patient")
+
+    def __init__(self, parking: Parking, owned: OwnedSlot, key: bytes) -> None:
+        self.is_patient = False
+        """Whether the run should stay loaded, because a place may come soon."""
+        self.inherited: set[str] = set()
+        """While the run is parked: its steps that may have been running when a worker died."""
+        self._parking = parking
+        self._owned = owned
+        self._key = key
+        self._tickets: dict[str, list[Ticket]] = {}
+        self._on_turn: OnTurn | None = None
+        self._alarm: Alarm | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._tickets)
+
+    def adopt(self, on_turn: OnTurn) -> None:
+        """Give the tickets to the driver of their run."""
+        self._unpark()
+        self._on_turn = on_turn
+
+    def park(self, inherited: set[str], timer: float | None) -> None:
+        """Keep the tickets, none of which may have its place, without a driver. The run wakes at its ``timer``."""
+        self._parking.deadlines.remove(self)
+        if timer is not None:  # the run's only reminder is the one for the next owner
+            self._alarm = self._parking.clock.call_later(min(timer - self._parking.clock.now(), 86_400.0), self._wake)
+        self._on_turn, self.inherited = None, inherited
+        self._parking.parked.setdefault(self._owned.slot_id, {})[self._key] = self
+
+    def _unpark(self) -> None:
+        self._parking.deadlines.remove(self)
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
+        parked = self._parking.parked.get(self._owned.slot_id, {})
+        if parked.get(self._key) is self:
+            del parked[self._key]
+            if not parked:
+                del self._parking.parked[self._owned.slot_id]
+
+    def take(self, step: Step, record: RunRecord, since: float) -> list[Ticket] | None:
+        """Return the tickets of a step if all have their places, and otherwise let it wait."""
+        tickets, desks = self._tickets.setdefault(step.key, []), self._parking.desks_of(step.policy)
+        while not tickets or tickets[-1].is_granted:
+            if len(tickets) == len(desks):
+                del self._tickets[step.key]
+                self.is_patient &= bool(self._tickets)
+                return tickets
+            name, notify = f"{self._owned.describe(self._key)}: {step.name}", functools.partial(self._notify, step.key)
+            tickets.append(desks[len(tickets)].ask(name, record.group, record.priority, since, notify))
+        self._be_patient()
+        return None
+
+    def release(self, key: str) -> None:
+        """End the wait of a step, if it has one."""
+        for ticket in self._tickets.pop(key, ()):
+            ticket.release()
+        self.is_patient &= bool(self._tickets)
+
+    def release_all(self, kept: Container[str] = ()) -> None:
+        """End the waits of all steps but some."""
+        for key in [key for key in self._tickets if key not in kept]:
+            self.release(key)
+        if not self._tickets:
+            self._unpark()
+
+    def entries(self, steps: dict[str, Step]) -> Iterator[tuple[str, JournalEntry]]:
+        """Yield what an operator sees of the waiting steps."""
+        for key, tickets in self._tickets.items():
+            step, limit = steps[key], steps[key].policy.limit
+            is_local = limit is None or (step.policy.concurrency and len(tickets) == 1)
+            place = "a place in its worker" if is_local or limit is None else f"a place in the limit {limit.name}"
+            yield key, JournalEntry("sleep", f"{step.name}: {place}", tickets[0].waiter.since, step.line)
+
+    def _be_patient(self) -> None:
+        self.is_patient = True
+        self._set_timer(self._parking.patience, Places._lose_patience)
+
+    def _set_timer(self, seconds: float, function: Callable[[Places], None]) -> None:
+        self._parking.deadlines.remove(self)
+        self._parking.deadlines.add(time.monotonic() + seconds, function, self)
+
+    def _lose_patience(self) -> None:
+        self.is_patient = False
+        if self._on_turn is not None:
+            self._on_turn("")
+
+    def _notify(self, key: str) -> None:
+        is_granted = self._tickets[key][-1].is_granted
+        if self._on_turn is None:
+            if is_granted:
+                self._set_timer(CLAIM_SECONDS, Places._give_up)
+            self._wake()
+        elif is_granted:
+            self._on_turn(key)
+        else:
+            self._be_patient()
+            self._on_turn("")
+
+    def _give_up(self) -> None:
+        self.release_all()
+        self._wake()
+
+    def _wake(self) -> None:
+        self._parking.wake(self._owned, self._key)
