@@ -231,20 +231,6 @@ class App:
         """
         return find_runs(workflow, status, group)
 
-    @overload
-    def error(self, cls: E, /) -> E: ...
-    @overload
-    def error(self, *, status: int | None = None) -> Callable[[E], E]: ...
-    def error(self, cls: Any = None, /, *, status: int | None = None) -> Any:
-        """Declare an exception that callers receive with its own class and attributes. Workers do not log it.
-
-        * ``status``: its HTTP status, from 400 to 599. The default is that of a declared base class, or else 409.
-
-        Raises ConfigError for another status, or if the app has an error of that name.
-        """
-        if cls is None:
-            return functools.partial(self.error, status=status)
-        self.extensions.exceptions.declare(cls, status)
     def limit(
         self, name: str, *, concurrency: int | None = None, per_group: int | None = None, rate: Rate | None = None
     ) -> Limit:
@@ -264,9 +250,20 @@ class App:
         self.limits[name] = limit
         return limit
 
-    def error(self, cls: E, /) -> E:
-        """Declare an exception that callers receive with its own class and attributes. Workers do not log it."""
-        self.extensions.exceptions.declare(cls)
+    @overload
+    def error(self, cls: E, /) -> E: ...
+    @overload
+    def error(self, *, status: int | None = None) -> Callable[[E], E]: ...
+    def error(self, cls: Any = None, /, *, status: int | None = None) -> Any:
+        """Declare an exception that callers receive with its own class and attributes. Workers do not log it.
+
+        * ``status``: its HTTP status, from 400 to 599. The default is that of a declared base class, or else 409.
+
+        Raises ConfigError for another status, or if the app has an error of that name.
+        """
+        if cls is None:
+            return functools.partial(self.error, status=status)
+        self.extensions.exceptions.declare(cls, status)
         return cls
 
     def codec(self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
