@@ -531,7 +531,10 @@ class Spare(Awaitable):
 @final
 class Starter:
     task: asyncio.Task[None] | None
-    def __init__(self, loop: asyncio.AbstractEventLoop, variables: contextvars.Context) -> None: ...
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, variables: contextvars.Context, neutral: object = None
+    ) -> None: ...
+    def has_factory(self) -> bool: ...
 
 @disjoint_base
 class BaseActivation:

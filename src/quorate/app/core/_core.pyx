@@ -9,7 +9,7 @@
     worker/dispatching   the worker finds the slot and the activation; worker/outcomes counts the call
     worker/capacity      the worker has room for it
     worker/turns         the key is free
-    worker/tasks         the first step runs without a task of its own
+    worker/tasks         the first step runs in a spare task
     worker/invocation    the life of the call: one state machine, from its start to its answer
     worker/messages      a message is recognized by its sequence number, and leaves a receipt
     state/results        a repeated call finds its first result
@@ -49,11 +49,13 @@ from posix.unistd cimport getpid
 from quorate._csrc cimport xxh3_64
 
 import asyncio
+import contextvars
 import itertools
 import os
 import time
 import types
 import typing
+import weakref
 from asyncio.tasks import _enter_task, _leave_task
 from collections import OrderedDict, deque
 from threading import get_ident

@@ -27,6 +27,7 @@ cdef extern from *:
         PYGEN_NEXT
     ctypedef PySendResult (*sendfunc)(object, object, PyObject **) except PYGEN_ERROR
     PySendResult PyIter_Send(object iterator, object value, PyObject **result) except PYGEN_ERROR
+    object PyObject_GenericGetDict(object value, void *context)
     void PyObject_GC_UnTrack(void *object)
     bint PyUnicode_IS_ASCII(object text)
     bint PyCoro_CheckExact(object value)

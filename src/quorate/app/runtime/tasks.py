@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
 from operator import attrgetter
 from typing import Any, Final, final
+from weakref import WeakSet
 
 from quorate.app.core._core import Starter, start_eagerly
 from quorate.app.core.durations import FOREVER_SECONDS
@@ -21,6 +24,7 @@ FAILURE_SECONDS: Final = 5.0
 """The pause of a background loop after an unexpected exception."""
 
 _log = logging.getLogger("quorate.app")
+_guarding_factories: Final = WeakSet[Any]()
 
 
 @final
@@ -32,6 +36,7 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Any) -> None:
         self.coroutine = coroutine
+        self.__name__ = self.__qualname__ = getattr(coroutine, "__qualname__", type(coroutine).__name__)
 
     def send(self, value: Any) -> Any:
         return self._step(self.coroutine.send, value)
@@ -48,8 +53,11 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
     def close(self) -> None:
         self.coroutine.close()
 
-    def __await__(self) -> Generator[Any, None, None]:
-        raise TypeError("only its task runs this coroutine")
+    def __await__(self) -> Any:
+        return self  # another task factory may wrap it again
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
     # Debuggers and AnyIO inspect the coroutine of a task. __getattr__ would slow down all other attributes.
     cr_await = property(attrgetter("coroutine.cr_await"))
@@ -59,19 +67,31 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
     cr_suspended = property(attrgetter("coroutine.cr_suspended"))
 
 
-@final
-class _TaskFactory:
-    """Wraps the tasks that invocations create, and leaves all others to the loop's former factory."""
+def _guarded(coroutine: Any) -> Any:
+    return _WithoutExit(coroutine) if current.get() is not None and asyncio.iscoroutine(coroutine) else coroutine
 
-    def __init__(self, former: Any) -> None:
-        self._former = former
 
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        if current.get() is not None and asyncio.iscoroutine(coroutine):
-            coroutine = _WithoutExit(coroutine)
-        if self._former is None:
-            return asyncio.Task(coroutine, loop=loop, **options)
-        return self._former(loop, coroutine, **options)
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+    """The task factory of a loop that had none."""
+    return asyncio.Task(_guarded(coroutine), loop=loop, **options)
+
+
+def _guarding(former: Any) -> Any:
+    """Return a task factory that wraps the tasks of invocations, and is otherwise like the loop's former one."""
+    if former is None or former is _create_task or (inspect.isfunction(former) and former in _guarding_factories):
+        return former or _create_task
+    if sys.version_info >= (3, 12) and getattr(former, "__code__", None) is asyncio.eager_task_factory.__code__:
+        # AnyIO recognizes an eager factory by its code, and takes the constructor out of it to start a task lazily.
+        construct = former.__closure__[0].cell_contents
+        factory = asyncio.create_eager_task_factory(lambda task, **options: construct(_guarded(task), **options))
+    else:
+
+        @functools.wraps(former)  # a library may have marked its factory, so as to install it only once
+        def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+            return former(loop, _guarded(coroutine), **options)
+
+    _guarding_factories.add(factory)
+    return factory
 
 
 @final
@@ -80,23 +100,49 @@ class Tasks:
 
     def __init__(self) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        if not isinstance(self.loop.get_task_factory(), _TaskFactory):
-            self.loop.set_task_factory(_TaskFactory(self.loop.get_task_factory()))
+        self.loop.set_task_factory(_guarding(self.loop.get_task_factory()))
         self._context = contextvars.copy_context()
         self._context.run(current.set, None)
         self._context.run(current_headers.set, None)
-        self.starter: Final = Starter(self.loop, self._context)
+        self.starter: Final = Starter(self.loop, self._context, _create_task)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background, until it ends or the worker stops."""
-        task: asyncio.Task[None] = self._context.copy().run(asyncio.Task, coroutine, loop=self.loop)
+        task: asyncio.Task[None]
+        if self.starter.has_factory():
+            task = self._context.copy().run(self._start_from_factory, coroutine)
+        else:
+            task = self._context.copy().run(asyncio.Task, coroutine, loop=self.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def _start_from_factory(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Steps and hooks get their tasks here, so the program's factory has to see them."""
+
+        async def run() -> None:
+            if not is_created:  # the factory is eager, but the caller needs the task before it runs
+                await asyncio.sleep(0)
+            await coroutine
+
+        def close(_: object) -> None:  # the task may be canceled before its start
+            wrapper.close()
+            coroutine.close()
+
+        is_created, wrapper = False, run()
+        wrapper.__qualname__ = getattr(coroutine, "__qualname__", wrapper.__qualname__)
+        task, is_created = self.loop.create_task(wrapper), True
+        task.add_done_callback(close)
+        return task
+
     def start_eagerly(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Like :meth:`start`, but take the first step now, outside of any task. Returns None if it was the last."""
+        """Like :meth:`start`, but take the first step now, outside of any task. Returns None if it was the last.
+
+        With a task factory, this is the same as :meth:`start`.
+        """
+        if self.starter.has_factory():
+            return self.start(coroutine)
         if (task := start_eagerly(self.starter, coroutine)) is not None:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)

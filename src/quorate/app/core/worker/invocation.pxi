@@ -124,7 +124,9 @@ cdef class BaseInvocation(Context):
         cdef BaseActivation activation = self.activation
         cdef BaseStateView state = activation.state
         if self.stage == WAITING:
-            self.enter()
+            if self.runtime is None:
+                self.take_key()
+            self.set_variables()
             if not (self.is_transaction and self.call is not None):
                 self.stage = RUNNING
                 return self.wait(self.run(activation.component, state))
@@ -166,8 +168,7 @@ cdef class BaseInvocation(Context):
             self.activation.state.abort()
         return self.leave() if self.stage == CLEANING_UP else self.clean_up()
 
-    cdef enter(self):
-        """Take the key."""
+    cdef take_key(self):
         cdef BaseActivation activation = self.activation
         self.runtime = activation.runtime
         if self.is_stream:
@@ -179,6 +180,9 @@ cdef class BaseInvocation(Context):
         self.sees_pending = self.is_transaction or (activation._uncommitted and self.is_read)
         if self.sees_pending:
             self.barrier, self.failures = activation.state.wait_until_durable, activation.state.key.failures
+
+    cdef set_variables(self):
+        cdef BaseActivation activation = self.activation
         PyContextVar_Set(CURRENT, self)
         if self.headers:
             PyContextVar_Set(HEADERS, self.headers)
