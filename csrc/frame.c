@@ -5,9 +5,19 @@
 
 static const uint8_t frame_magic[3] = {'Q', 'R', 'T'};
 
-/* Return the CRC32C of the header without its own checksum field. */
+enum { FRAME_HAS_CHECK = 1 };
+
+/* Return the CRC32C of the header without its checksum field, and with zeros for the flags and the header's check. */
 static uint32_t frame_header_crc(const uint8_t *header) {
-    return crc32c(crc32c(0, header, 12), header + 16, FRAME_HEADER - 16);
+    uint8_t covered[FRAME_HEADER - 4] = {0};
+    memcpy(covered, header, 5);
+    memcpy(covered + 8, header + 8, 4);
+    memcpy(covered + 12, header + 16, 8);
+    return crc32c(0, covered, sizeof covered);
+}
+
+static uint16_t frame_header_check(const uint8_t *header) {
+    return (uint16_t)crc32c(crc32c(0, header, 6), header + 8, FRAME_HEADER - 8);
 }
 
 frame_status frame_decode(const uint8_t *bytes, size_t length, uint32_t payload_max, frame *out, size_t *size) {
@@ -19,7 +29,8 @@ frame_status frame_decode(const uint8_t *bytes, size_t length, uint32_t payload_
     if (bytes[3] == 0) return FRAME_DAMAGED;
     if (bytes[3] > FRAME_VERSION) return FRAME_NEWER;
     if (length < FRAME_HEADER) return FRAME_MORE;
-    if (bytes[5] != 0 || load_le16(bytes + 6) != 0) return FRAME_DAMAGED;
+    if (bytes[5] > FRAME_HAS_CHECK || load_le16(bytes + 6) != (bytes[5] ? frame_header_check(bytes) : 0))
+        return FRAME_DAMAGED;
     uint32_t payload = load_le32(bytes + 8);
     if (payload > payload_max) return FRAME_TOO_LARGE;
     *size = (size_t)FRAME_HEADER + payload;
@@ -51,6 +62,11 @@ int frame_encode(uint8_t header[FRAME_HEADER], uint8_t kind, uint64_t group, con
         if (parts[i].length) crc = crc32c(crc, parts[i].bytes, parts[i].length);
     store_le32(header + 12, crc);
     return 0;
+}
+
+void frame_check_header(uint8_t header[FRAME_HEADER]) {
+    header[5] = FRAME_HAS_CHECK;
+    store_le16(header + 6, frame_header_check(header));
 }
 
 const char *frame_status_text(frame_status status) {

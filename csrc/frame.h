@@ -5,16 +5,17 @@
  *        0  3     "QRT"
  *        3  1     version of the frame
  *        4  1     kind of the message
- *        5  1     flags, 0 in version 1
- *        6  2     reserved, 0
+ *        5  1     flags: 1 if the header has a check, or else 0
+ *        6  2     that check: the low half of the CRC32C of the header's other bytes; or else 0
  *        8  4     length of the payload
- *       12  4     CRC32C of the header without this field, and of the payload
+ *       12  4     CRC32C of the header without this field and with zeros at 5 to 7, and of the payload
  *       16  8     Raft group
  *       24        payload
  *
  * All numbers are little-endian. A receiver passes the bytes that have arrived so far. The header is validated before
  * the payload is there, and its length is checked against the caller's limit, so that no memory is allocated for a
- * length that was not checked.
+ * length that was not checked. Without the header's own check, a damaged length would keep the receiver waiting for a
+ * payload that never ends. Releases before 0.4 take a header with that check for a damaged one.
  *
  * request.h and command.h define payloads. This file must not depend on them, nor on sockets. */
 #ifndef QUORATE_FRAME_H
@@ -34,7 +35,7 @@ typedef enum frame_status {
     FRAME_OTHER_PROTOCOL,  /* not a frame: the peer speaks another protocol */
     FRAME_NEWER,     /* a version that this build does not know */
     FRAME_TOO_LARGE, /* the payload is longer than the caller's limit */
-    FRAME_DAMAGED    /* reserved bytes are not 0, or the checksum does not match */
+    FRAME_DAMAGED    /* a flag is unknown, or a checksum does not match */
 } frame_status;
 
 typedef struct frame {
@@ -58,6 +59,9 @@ frame_status frame_decode(const uint8_t *bytes, size_t length, uint32_t payload_
 
 /* Write the header of a frame whose payload consists of `parts`. Returns 0, or -1 if the payload has 4 GiB or more. */
 int frame_encode(uint8_t header[FRAME_HEADER], uint8_t kind, uint64_t group, const frame_part *parts, size_t count);
+
+/* Add the header's own check to a header from frame_encode(). */
+void frame_check_header(uint8_t header[FRAME_HEADER]);
 
 /* Return the status in words, for logs. The string is constant. */
 const char *frame_status_text(frame_status status);

@@ -28,6 +28,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     size_t length = size < 1024 ? size : 1024;
     frame_part part = {bytes, length};
     if (frame_encode(whole, size ? bytes[0] : 0, size, &part, 1) != 0) abort();
+    if (size % 2) frame_check_header(whole);
     if (length) memcpy(whole + FRAME_HEADER, bytes, length);
     if (frame_decode(whole, FRAME_HEADER + length, 1024, &decoded, &need) != FRAME_WHOLE || decoded.length != length)
         abort();

@@ -46,6 +46,15 @@ int main(void) {
     }
     CHECK(frame_decode(bytes, total, 100, &decoded, &size) == FRAME_WHOLE);
 
+    /* With its own check, a damaged header is refused before any of the payload has arrived. */
+    frame_check_header(bytes);
+    for (size_t bit = 0; bit < FRAME_HEADER * 8; bit++) {
+        bytes[bit / 8] ^= (uint8_t)(1u << (bit % 8));
+        CHECK(frame_decode(bytes, FRAME_HEADER, UINT32_MAX, &decoded, &size) > FRAME_MORE);
+        bytes[bit / 8] ^= (uint8_t)(1u << (bit % 8));
+    }
+    CHECK(frame_decode(bytes, FRAME_HEADER, 100, &decoded, &size) == FRAME_MORE && size == total);
+
     CHECK(frame_decode(bytes, total, 10, &decoded, &size) == FRAME_TOO_LARGE);
     CHECK(frame_decode(bytes, total, 11, &decoded, &size) == FRAME_WHOLE);
     CHECK(frame_decode((const uint8_t *)"GET / HTTP/1.1", 14, 100, &decoded, &size) == FRAME_OTHER_PROTOCOL);

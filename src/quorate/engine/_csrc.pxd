@@ -64,6 +64,7 @@ cdef extern from "frame.h" nogil:
         size_t length
     int frame_decode(const uint8_t *bytes, size_t length, uint32_t payload_max, frame *message, size_t *size)
     int frame_encode(uint8_t *header, uint8_t kind, uint64_t group, const frame_part *parts, size_t count)
+    void frame_check_header(uint8_t *header)
 
 cdef extern from "net.h" nogil:
     ctypedef struct net_address:

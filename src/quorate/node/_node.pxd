@@ -52,6 +52,7 @@ cdef enum: # ConnectionState
 cdef cppclass Connection(Stream):
     uint8_t state         # ConnectionState
     cbool incoming
+    cbool checks_headers  # the member has said in its hello that it reads the check of a header
     uint32_t generation   # of the slot, so that an event for its previous connection is not confused with one of this
     uint64_t peer         # id of the member; 0: an incoming connection that is not identified
     uint64_t deadline     # the current handshake, frame or output must be complete by then; 0: nothing is in progress

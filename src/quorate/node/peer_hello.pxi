@@ -8,6 +8,8 @@ cdef int queue_hello(Peers *peers, uint32_t slot, uint64_t to) except -1 nogil:
     cdef Connection *connection = &peers.connections[slot]
     cdef uint8_t[1024] payload
     cdef size_t length = HELLO_BYTES + 2 + peers.endpoint.size() + HELLO_PROCESS_BYTES
+    cdef size_t start = connection.out.size()
+    cdef frame_part part
     payload[0] = HELLO_VERSION
     memcpy(&payload[1], peers.cluster, 16)
     store_le64(&payload[17], peers.id)
@@ -18,7 +20,11 @@ cdef int queue_hello(Peers *peers, uint32_t slot, uint64_t to) except -1 nogil:
     memcpy(&payload[HELLO_BYTES + 2], peers.endpoint.data(), peers.endpoint.size())
     store_le32(&payload[length - HELLO_PROCESS_BYTES], peers.process)
     store_le64(&payload[length - HELLO_PROCESS_BYTES + 4], peers.started)
-    output_frame(&connection.out, KIND_HELLO, payload, length)
+    part.bytes = payload
+    part.length = length
+    connection.out.resize(start + FRAME_HEADER + length)
+    frame_encode(connection.out.data() + start, KIND_HELLO, HELLO_CHECKS_HEADERS, &part, 1)
+    memcpy(connection.out.data() + start + FRAME_HEADER, payload, length)
     return queue_connection(peers, slot)
 
 
@@ -97,6 +103,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
     peer.refusal_sent = 0
     peer.endpoint = endpoint
     connection.state = OPEN
+    connection.checks_headers = received.group & HELLO_CHECKS_HEADERS
     connection.deadline = 0
     if process.process:
         process.slot = slot
@@ -135,7 +142,7 @@ cdef int queue_origin(Peers *peers, uint32_t slot) except -1 nogil:
     payload[12] = REQUEST_MEMBERS
     payload[13] = MEMBERS_ORIGIN
     memcpy(&payload[14], peers.origin, 16)
-    output_frame(&connection.out, KIND_ASK, payload, ORIGIN_BYTES)
+    output_peer_frame(connection, KIND_ASK, payload, ORIGIN_BYTES)
     return queue_connection(peers, slot)
 
 
