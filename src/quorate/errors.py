@@ -82,7 +82,13 @@ class NoQuorum(NotHappened):
 
 
 class Overloaded(NotHappened):
-    """A queue is full, or a call could not have finished in time. Try again after a pause."""
+    """A queue is full, or a call could not have finished in time. Try again after a pause.
+
+    In the second case, the error of a call to a component is also a RequestTimeout, although the call has not run. So
+    write ``except NotHappened`` before ``except Indeterminate``.
+    """
+
+    _is_too_late = False  # a worker has refused a call by its estimate
 
 
 class Rejected(NotHappened):

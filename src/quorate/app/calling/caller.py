@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
+from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing
@@ -166,11 +167,15 @@ class Caller(BaseCaller):
 
     def _raise(self, error: QuorateError, reference: Reference) -> NoReturn:
         """Raise the error of a call, or the declared exception that it carries."""
+        if isinstance(error, Overloaded) and error._is_too_late:
+            error = refusals.Overloaded(*error.args)
         add_reference(error, reference)
         error.__traceback__ = None  # the framework's own frames would not help the user
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
+        if isinstance(error, refusals.Overloaded):
+            raise error from None
         raise error
 
     async def send_once(self, owner: Claim, calls: Sequence[Call]) -> list[msgspec.Raw | QuorateError]:

@@ -150,6 +150,8 @@ class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
     is_outage: bool | None = None
     is_prevented: bool = False
     """See :class:`CallFailed` for these two. Workers before Quorate 0.3 send neither."""
+    is_too_late: bool = False
+    """See :class:`Overloaded`."""
 
 
 class Cancel(msgspec.Struct, array_like=True, gc=False, tag=5, frozen=True):
