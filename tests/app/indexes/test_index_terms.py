@@ -14,7 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorate.app.stores.reverse_scan import read_backward
-from quorate.app.values.terms import encode_part, encode_term
+from quorate.app.values.terms import encode_part, encode_term, split_parts
 
 ZONES = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 NUMBERS = st.one_of(
@@ -42,6 +42,7 @@ def test_terms_sort_as_in_python(pair):
     (a, b), (first, second) = pair, map(encode_term, pair)
     assert (first < second, first == second) == (a < b, a == b)
     assert first == second or not second.startswith(first)
+    assert split_parts(first + b"key") == list(map(encode_part, a))
 
 
 def test_stored_forms_stay_the_same():

@@ -6,6 +6,7 @@ import functools
 import sys
 from datetime import date, datetime, timezone
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -491,3 +492,36 @@ async def test_listing_keys_reads_bounded_pages_and_little_beyond_a_prefix(monke
         assert sum(sizes) < 4 << 20
         assert len(await listed(app.keys(order))) == 100
         assert max(sizes) < 5 << 20
+
+
+SAMPLES = [42, "42", b"42", UUID(int=42), date(2026, 3, 2), datetime(2026, 3, 2, tzinfo=timezone.utc)]
+
+
+@pytest.mark.parametrize("stored", range(len(SAMPLES)))
+@asynchronous
+async def test_conditions_that_no_row_can_match_are_refused(stored):
+    right = SAMPLES[stored]
+    app, order = program(single=lambda _: right, pair=lambda order: (order.customer, right))
+    async with run_app(app):
+        assert await order.single.count("an empty index has no types", 1) == 0
+        await order.at("k").put(Record("anna", 1))
+        assert await order.pair.count("nobody", right) == await order.single.count(before=right) == 0
+        searches = [(order.single, (right, right), {}), (order.single, (right,), {"since": right})]
+        searches += [(order.pair, (name, right, right), {}) for name in ("anna", "nobody")]
+        for wrong in SAMPLES[:stored] + SAMPLES[stored + 1 :]:
+            searches += [(order.single, (wrong,), {}), (order.pair, ("nobody",), {"before": wrong})]
+            searches += [(order.pair, (name, wrong), {}) for name in ("anna", "nobody")]
+        for index, parts, bounds in searches:
+            with pytest.raises(InvalidArgument, match="but its function returns"):
+                await listed(index.find(*parts, **bounds))
+            with pytest.raises(InvalidArgument, match="but its function returns"):
+                await index.count(*parts, **bounds)
+
+
+@asynchronous
+async def test_search_without_matches_is_accepted_if_another_row_has_its_types():
+    app, order = program(mixed=lambda order: (order.customer, order.cents)[: 1 + bool(order.cents)])
+    async with run_app(app):
+        await order.at("a").put(Record("anna", 0))
+        await order.at("b").put(Record("ben", 5))
+        assert await order.mixed.count("anna", 5) == 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar, final
 from urllib.parse import unquote
@@ -34,7 +35,7 @@ from quorate.app.model.search import (
 )
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Address, IndexRange, IndexStore, Match, StateStore
-from quorate.app.values.terms import END, FAMILIES, encode_part, parse_part
+from quorate.app.values.terms import END, FAMILIES, encode_part, parse_part, split_parts
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Unsupported
 
@@ -58,6 +59,8 @@ class QueryServer:
         self._index_store = store if isinstance(store, IndexStore) else None
         self._complete: dict[tuple[str, str, int], str] = {}
         """The last build of each index that was seen complete."""
+        self._shapes: set[tuple[str, str, int, bytes]] = set()
+        """The families of conditions that a row of an index was seen to have."""
 
     async def serve(self, request: SearchRequest | ParseQuery) -> tuple[str, Any]:
         """Return ``("", answer)``, or ``(progress, None)`` if the index is not complete."""
@@ -68,7 +71,10 @@ class QueryServer:
                 case Count(query):
                     await self._check_bounds(query)
                     rows = _range(query, query.start, query.end)
-                    return "", (await self._sealed(query, lambda store: store.count(rows)))[0]
+                    count, _ = await self._sealed(query, lambda store: store.count(rows))
+                    if not count:
+                        await self._check_shape(query)
+                    return "", count
                 case ListKeys():
                     return "", await self._keys(request)
                 case ParseQuery():
@@ -81,6 +87,8 @@ class QueryServer:
             await self._check_bounds(query)
         rows, skip = _range(query, query.start, query.end), len(index_prefix(query.index, query.version))
         matches, build = await self._sealed(query, lambda store: store.search(rows, limit, query.reverse))
+        if not (matches or query.build):
+            await self._check_shape(query)
         prefix, hits, size, last = rows.start[:skip], dict[bytes, Hit](), 0, None
         for number, match in enumerate(matches, 1):
             head = _decode(query.component, match.key, match.head)
@@ -151,6 +159,35 @@ class QueryServer:
                     f"{FAMILIES[other]} in that place: pass that type, and let the index's function return only one"
                 )
 
+    async def _shapes_after(self, query: Query, parts: bytes, limit: int) -> list[bytes]:
+        """Return the families of all parts, for each of the first rows that begin with some bytes."""
+        rows, skip = _range(query, parts, parts + b"\xff"), len(index_prefix(query.index, query.version))
+        matches, _ = await self._sealed(query, lambda store: store.search(rows, limit, False))
+        return [_families(split_parts(match.name[skip:])) for match in matches]
+
+    async def _check_shape(self, query: Query) -> None:
+        """Raise InvalidArgument if a search has found nothing because no row has parts of its number and types.
+
+        An index declares no types, so this looks at the first rows that share each prefix of the conditions.
+        """
+        parts = split_parts(query.parts)
+        shape = _families(parts) + query.family
+        if not shape or (known := (query.component, query.index, query.version, shape)) in self._shapes:
+            return
+        prefixes = [b"".join(parts[:count]) + shape[count : count + 1] for count in reversed(range(len(shape)))]
+        others: list[bytes] = []
+        for limit, prefix in itertools.product((1, PAGE_ROWS), (*prefixes, b"")):
+            others += await self._shapes_after(query, prefix, limit)
+            if any(other.startswith(shape) for other in others):
+                self._shapes.add(known)
+                return
+            if not (others or prefix):  # the index is empty
+                return
+        raise InvalidArgument(
+            f"the conditions for {query.component}.{query.index} are {_describe(shape)}, but its function returns "
+            f"{_describe(others[0])}, so nothing can match: pass values of those types, in that order"
+        )
+
     async def _parse(self, request: ParseQuery) -> Query:
         query, parts = request.query, list[bytes]()
         for text in request.parts:
@@ -163,7 +200,10 @@ class QueryServer:
 
     async def _parse_part(self, query: Query, parts: bytes, text: str) -> bytes:
         """Parse a string as the type that follows ``parts`` in the index."""
-        family = await self._family(query, parts, prefix_end(END), b"\xff") or b"s"
+        family = await self._family(query, parts, prefix_end(END), b"\xff")
+        if not family:  # no row begins with these parts, so any other one shows the type
+            position = len(split_parts(parts))
+            family = b"".join(await self._shapes_after(query, b"", 1))[position : position + 1] or b"s"
         try:
             part = parse_part(text, family)
         except ValueError as error:
@@ -215,6 +255,14 @@ def describe_progress(table: Table, component: str, index: str, version: int, bu
     first, others = build.misfits[0], len(build.misfits) + build.more_misfits - 1
     text += f", and cannot take {first.shown} ({first.error})" + (f" and {others:,} more" if others else "")
     return f"{text}; write or delete each such value, or correct the function"
+
+
+def _families(parts: list[bytes]) -> bytes:
+    return bytes(part[0] for part in parts)
+
+
+def _describe(shape: bytes) -> str:
+    return f"({', '.join(FAMILIES[bytes([family])] for family in shape)})"
 
 
 def _range(query: Query, start: bytes, end: bytes) -> IndexRange:

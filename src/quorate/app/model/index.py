@@ -86,7 +86,8 @@ class BoundIndex(Generic[K, V]):
         ``first_parts`` fix the first parts of the function's result, and ``since <= part < before`` bounds the next
         one. Matches are ordered by result and then by the bytes of the key. ``cursor`` continues an earlier search.
 
-        Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete.
+        Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete, and InvalidArgument
+        for conditions whose number or types no row has.
         """
         if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
             raise InvalidArgument(f"invalid limit={limit!r}: expected a number of matches, or None for all")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
+import re
 import struct
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
@@ -15,7 +16,7 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-__all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "encode_term", "parse_part"]
+__all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "encode_term", "parse_part", "split_parts"]
 
 Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enum | date | datetime | time
 Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
@@ -40,6 +41,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _SIGN: Final = 1 << 63
 _EXACT_MAX: Final = 1 << 53
 _INVERT: Final = bytes(range(255, -1, -1))
+_PART: Final = re.compile(rb"[bs].*?\0\x01|n.{8}(?:=|[<>].{8}.*?[.\xd1])|[dmt].{8}|u.{16}", re.DOTALL)
 _pack_float: Final = struct.Struct(">d").pack
 _pack_count: Final = struct.Struct(">cQ").pack
 
@@ -74,13 +76,25 @@ def encode_part(value: Any) -> bytes:
     )
 
 
+def split_parts(data: bytes) -> list[bytes]:
+    """Return the encoded parts with which some bytes begin. The first byte of each is its family.
+
+    >>> [part[:1] for part in split_parts(encode_term(("anna", 2)))]
+    [b's', b'n']
+    """
+    parts, start = [], 0
+    while match := _PART.match(data, start):
+        parts.append(match[0])
+        start = match.end()
+    return parts
+
+
 def parse_part(text: str, family: bytes) -> bytes:
     """Return the bytes of a scalar that the operator typed. Raises ValueError."""
     try:
         return encode_part(_PARSERS[family](text))
-    except (ValueError, ArithmeticError) as error:
-        reason = f" ({error})" if family in (b"m", b"t") else ""
-        raise ValueError(f"the index has {FAMILIES[family]} there{reason}") from None
+    except (ValueError, ArithmeticError):
+        raise ValueError(f"the index has {FAMILIES[family]} there{_EXAMPLES.get(family, '')}") from None
 
 
 def _encode_text(value: str) -> bytes:
@@ -144,6 +158,11 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     datetime: _encode_datetime,  # before date, which is its base class
     date: lambda value: _pack_count(b"d", value.toordinal()),
     time: _encode_time,
+}
+_EXAMPLES: Final = {
+    b"d": ": write it as 2026-03-01",
+    b"m": ": write it with a time zone, as 2026-03-01T00:00:00Z",
+    b"t": ": write it with a time zone, as 12:00:00Z",
 }
 _PARSERS: Final[dict[bytes, Callable[[str], Any]]] = {
     b"b": lambda text: text.encode(errors="surrogateescape"),
