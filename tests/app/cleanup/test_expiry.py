@@ -11,11 +11,11 @@ import quorate.app as q
 from app.support.apps.erasure_app import declare
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Counter, Gate, rigged, until
-from app.support.stored_rows import DAY, database, hold, on_every_store, rows, store
+from app.support.stored_rows import DAY, database, hold, mentions, on_every_store, rows, store
 from quorate import CallFailed, Indeterminate
 from quorate.app.cleanup import expiry
 from quorate.app.model.clock import Clock
-from quorate.app.placement.table import IMPORTED
+from quorate.app.placement.table import IMPORTED, SCANS
 from quorate.app.state import scan, write_time
 from quorate.app.state.key import SlotState
 from quorate.app.stores.cluster import ClusterStore
@@ -55,18 +55,30 @@ async def test_key_expires_after_its_last_write_and_reads_do_not_count(store, ex
 
 @on_every_store
 @in_event_loop
-async def test_reminders_messages_and_results_prevent_expiry(store):
+async def test_reminders_and_messages_prevent_expiry(store):
     app, customer, _ = declare(expire=600)
     async with run_app(app, store=store) as rig:
-        for key in ("plain", "reminder", "message", "result"):
+        for key in ("plain", "reminder", "message"):
             await customer.at(key).move("street")
         await customer.at("reminder").wake(4000, "later")
         await customer.at("message").pay("ben", "bad")
-        await customer.at("result", idempotency_key="request").move("road")
         await rig.clock.advance(2000)
-        assert await stored_keys(rig) == {"reminder", "message", "result"}
+        assert await stored_keys(rig) == {"reminder", "message"}
         await rig.clock.advance(2200)  # the reminder has ended, and the message was set aside
-        assert await stored_keys(rig) == {"message", "result"}
+        assert await stored_keys(rig) == {"message"}
+
+
+@on_every_store
+@in_event_loop
+async def test_value_expires_on_time_and_only_the_mark_of_its_call_stays(store):
+    app, customer, _ = declare(expire=3600)
+    async with run_app(app, store=store) as rig:
+        assert await customer.at("anna", idempotency_key="request").move("street") == "street"
+        await rig.clock.advance(3600 * 1.5)
+        assert (await customer.at("anna").look(), await mentions(rig.running, "street")) == ("", [])
+        with pytest.raises(CallFailed) as raised:
+            await customer.at("anna", idempotency_key="request").move("street")
+        assert (raised.value.type, await customer.at("anna").look()) == ("ResultErased", "")
 
 
 @in_event_loop
@@ -160,8 +172,10 @@ async def test_round_lists_no_keys_while_a_former_owner_can_commit(url, run_roun
     assert events.index("listed") >= 4
 
 
+@pytest.mark.parametrize("hangs", [False, True])
 @in_event_loop
-async def test_slot_that_cannot_be_taken_does_not_keep_others_from_expiring(monkeypatch):
+async def test_slot_that_cannot_be_taken_does_not_keep_others_from_expiring(monkeypatch, hangs):
+    monkeypatch.setattr(expiry, "TAKE_SECONDS", 0.05)
     app, customer, _ = declare(expire=800)
     async with run_app(app) as rig:
         anna = customer.at("anna")
@@ -172,6 +186,8 @@ async def test_slot_that_cannot_be_taken_does_not_keep_others_from_expiring(monk
         broken, take = rig.running.host.owned["Customer", anna.slot].state, SlotState.take
 
         async def take_or_fail(slot):
+            if slot is broken and hangs:
+                await asyncio.Event().wait()
             if slot is broken:
                 raise OSError("this shard is down")
             await take(slot)
@@ -341,3 +357,67 @@ async def test_round_goes_on_after_a_short_page_of_a_store(monkeypatch):
             await customer.at("anna").move("street")
             await rig.clock.advance(4 * DAY)
         assert await keys(rig.running.store, "Customer", b"", 10) == [b"anna"]
+
+
+@pytest.fixture
+def visits(monkeypatch):
+    """The keys that rounds have visited. Rounds record their progress after every second page of 4 keys."""
+    keys, visit = [], expiry.ExpiryScan._visit
+    monkeypatch.setattr(expiry, "PAGE_KEYS", 4)
+    monkeypatch.setattr(expiry, "SAVE_KEYS", 8)
+    monkeypatch.setattr(expiry.ExpiryScan, "_visit", lambda *arguments: keys.append(arguments[2]) or visit(*arguments))
+    return keys
+
+
+NAMES = [b"%02d" % number for number in range(30)]
+
+
+@on_every_store
+@pytest.mark.parametrize("has_ended", [False, True])
+@in_event_loop
+async def test_next_owner_continues_where_the_last_round_ended(store, has_ended, visits, monkeypatch):
+    app, customer, _ = declare(expire=WEEK)
+    async with run_app(app, store=store, workers=1) as rig:
+        await asyncio.gather(*(customer.at(name.decode(), timeout=PATIENCE).move("street") for name in NAMES))
+        read_keys = rig.running.store.keys
+
+        async def fail_after_20(name, start, limit):
+            if start > b"19" and not has_ended:
+                raise OSError("the store is down")
+            return await read_keys(name, start, limit)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(rig.running.store, "keys", fail_after_20)
+            await rig.clock.advance(100)
+        assert sorted(visits) == (NAMES if has_ended else NAMES[:20])
+        visits.clear()
+        await rig.kill(rig.running)
+        await rig.start_worker()
+        await rig.clock.advance(100)
+        assert sorted(visits) == ([] if has_ended else NAMES[16:])
+        await rig.clock.advance(WEEK - 300)
+        assert len(await stored_keys(rig)) == len(NAMES)
+        await rig.clock.advance(DAY)
+        assert await stored_keys(rig) == set()
+
+
+@pytest.mark.parametrize("change", ["damage", "option", "import", "age"])
+@in_event_loop
+async def test_progress_that_may_be_wrong_is_ignored(change, visits):
+    app, customer, _ = declare(expire=WEEK)
+    async with run_app(app, workers=1) as rig:
+        await asyncio.gather(*(customer.at(name.decode(), timeout=PATIENCE).move("street") for name in NAMES))
+        await rig.clock.advance(expiry.TRUSTED_SECONDS + 100 if change == "age" else 100)
+        client = rig.running.client
+        assert await client.get(f"{SCANS}Customer")
+        if change == "damage":
+            await client.put(f"{SCANS}Customer", b"\xc1")
+        elif change == "import":
+            await client.put(IMPORTED, str(rig.clock.now()).encode())
+        elif change == "option":
+            app.definitions["Customer"].expire = DAY
+        visits.clear()
+        await rig.kill(rig.running)
+        await rig.start_worker()
+        await rig.clock.advance(100)
+        assert sorted(visits) == NAMES

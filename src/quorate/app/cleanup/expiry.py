@@ -1,7 +1,8 @@
 """Periodically visits the keys of this worker's slots, to erase expired keys and to compact the others.
 
 A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
-one is due. A round adds nothing to a write, and also finds what earlier releases have left.
+one is due. A round adds nothing to a write, and also finds what earlier releases have left. A long round records
+its progress, so that the next owner of a slot goes on from there.
 """
 
 from __future__ import annotations
@@ -14,9 +15,13 @@ import math
 import time
 from typing import Final, final
 
+from msgspec.structs import replace
+
+from quorate.aio import Client
 from quorate.app.cleanup.compaction import compact, may_be_compactable
+from quorate.app.cleanup.progress import Progress, read_progress, write_progress
 from quorate.app.core._core import Changes, slot_of
-from quorate.app.core.records.head import ERASED, Head, decode_head
+from quorate.app.core.records.head import Head, decode_head
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import ERASING_FORMAT, Table
@@ -27,6 +32,7 @@ from quorate.app.state.key import KeyState, SlotState
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
+from quorate.app.transport.waiting import wait_for
 from quorate.errors import QuorateError, Unsupported
 
 __all__ = ["ExpiryScan"]
@@ -37,6 +43,12 @@ FIRST_EXPIRY_SECONDS: Final = 60.0
 COMPACT_SECONDS: Final = 86_400.0
 """The pause between two rounds in a slot that is in use."""
 PAGE_KEYS: Final = 256
+SAVE_KEYS: Final = 2048
+"""A round records its progress after this many keys. A shorter one is simply repeated."""
+TRUSTED_SECONDS: Final = 12 * 3600.0
+"""How long the round of a former owner counts. A worker without ``expire=`` may have written since."""
+TAKE_SECONDS: Final = 10.0
+"""How long a round waits for the store to fence the former owner of a slot."""
 VISITS_MAX: Final = 32
 """How many keys of one component are visited at a time."""
 REST_FACTOR: Final = 4.0
@@ -51,7 +63,8 @@ _log = logging.getLogger("quorate.app")
 class ExpiryScan:
     """The rounds of one worker. Daemons get no rounds, because they share one head."""
 
-    def __init__(self, host: Host, table: Table) -> None:
+    def __init__(self, host: Host, table: Table, client: Client) -> None:
+        self._client = client
         self._host = host
         self._storage = host.storage
         self._clock = host.storage.clock
@@ -128,37 +141,78 @@ class ExpiryScan:
         return due if owned.state.is_compact else min(due, began + interval)
 
     async def _round(self, definition: Definition) -> None:
-        storage, now, name = self._storage, self._clock.now(), definition.name
+        storage, now = self._storage, self._clock.now()
         if definition.expire is not None:
             await self._enable_expiry(definition)
         owned_states = {owned.state for owned in self._host.owned.values()}
         self._visits = {state: times for state, times in self._visits.items() if state in owned_states}
-        due_slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
-        # A slot that cannot be taken stays due, and the scheduler reports its error.
-        errors = await asyncio.gather(*(owned.state.take() for owned in due_slots), return_exceptions=True)
-        slots = {owned.slot_id[1]: owned for owned, error in zip(due_slots, errors, strict=True) if error is None}
-        dues = dict.fromkeys(slots.values(), math.inf)
-        for owned in dues:
+        rounds = await self._plan(definition, await self._take_due_slots(definition, now), now)
+        if rounds:
+            await self._scan(definition, rounds)
+        if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
+            await purge(self._clock.now())
+
+    async def _take_due_slots(self, definition: Definition, now: float) -> list[OwnedSlot]:
+        """Return the due slots whose former owners cannot commit. Another one stays due; the scheduler reports why."""
+        slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
+        takes = (wait_for(owned.state.take(), TAKE_SECONDS) for owned in slots)
+        errors = await asyncio.gather(*takes, return_exceptions=True)
+        return [owned for owned, error in zip(slots, errors, strict=True) if error is None]
+
+    async def _plan(self, definition: Definition, slots: list[OwnedSlot], now: float) -> dict[OwnedSlot, Progress]:
+        """Return where the round begins in each slot that needs one. A new slot continues that of its former owner."""
+        is_any_new = any(owned.state not in self._visits for owned in slots)
+        known, rounds = await read_progress(self._client, definition) if is_any_new else {}, {}
+        for owned in slots:
+            last = None if self._visits.pop(owned.state, None) else known.get(owned.slot_id[1])
+            owned.state.is_compact = False
+            if last is not None and self._table.imported_at <= last.began <= now:
+                last = replace(last, due=min(last.due, last.began + TRUSTED_SECONDS))
+                if last.next is not None:
+                    rounds[owned] = last
+                    continue
+                self._visits[owned.state] = (last.began, last.due)
+                if self._due(owned) > now:
+                    continue
+                del self._visits[owned.state]  # so that a round that fails is repeated
             owned.state.is_compact = not owned.state.has_open_commits()  # they may arrive behind this round
-            self._visits.pop(owned.state, None)  # so that a round that fails is repeated
-        limit, problems = asyncio.Semaphore(VISITS_MAX), self._host.environment.problems
+            rounds[owned] = Progress(now)
+        return rounds
+
+    async def _scan(self, definition: Definition, rounds: dict[OwnedSlot, Progress]) -> None:
+        storage, name, problems = self._storage, definition.name, self._host.environment.problems
+        starts = {owned: progress.next or b"" for owned, progress in rounds.items()}
+        dues = {owned: progress.due for owned, progress in rounds.items()}
+        slots, limit = {owned.slot_id[1]: owned for owned in rounds}, asyncio.Semaphore(VISITS_MAX)
 
         async def visit(owned: OwnedSlot, key: bytes) -> None:
             async with limit:
                 due = await self._visit(owned, key)
             dues[owned] = min(dues[owned], due)
 
-        scan = scan_keys(lambda start, count: storage.read(storage.store.keys(name, start, count)), b"", PAGE_KEYS)
-        scan.is_done = not slots
+        async def save(next: bytes | None) -> None:
+            changes = {
+                slot: Progress(rounds[owned].began, dues[owned], next and max(next, starts[owned]))
+                for slot, owned in slots.items()
+                if not owned.closing  # or else its last keys were skipped
+            }
+            await write_progress(self._client, definition, changes)
+
+        read = functools.partial(storage.store.keys, name)
+        scan = scan_keys(lambda start, count: storage.read(read(start, count)), min(starts.values()), PAGE_KEYS)
+        unsaved, is_recorded = 0, any(starts.values())
         async for keys in scan:
             calls = problems.calls
             owners = ((slots.get(slot_of(key, definition.declaration.slots)), key) for key in keys)
-            await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned is not None))
+            await asyncio.gather(*(visit(owned, key) for owned, key in owners if owned and key >= starts[owned]))
+            if (unsaved := unsaved + len(keys)) >= SAVE_KEYS:
+                await save(keys[-1] + b"\0")
+                unsaved, is_recorded = 0, True
             if problems.calls != calls:
                 await scan.rest(REST_FACTOR)
-        self._visits.update({owned.state: (now, due) for owned, due in dues.items()})
-        if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
-            await purge(self._clock.now())
+        if is_recorded:
+            await save(None)
+        self._visits.update({owned.state: (rounds[owned].began, due) for owned, due in dues.items()})
 
     # One key
 
@@ -209,14 +263,10 @@ class ExpiryScan:
     async def _may_expire(self, owned: OwnedSlot, state: KeyState) -> bool:
         await state.load()
         head, submits, now, storage = state.latest, state.submits, self._clock.now(), self._storage
-        has_results = any(result.expires > now and result.incarnation != ERASED for result in head.results)
-        if not 0 < self._expires_at(owned, head) <= now or has_results or head.unsent or head.has_bundle or state.queue:
+        if not 0 < self._expires_at(owned, head) <= now or head.unsent or head.has_bundle or state.queue:
             return False
         address = state.address
-        if (
-            await storage.read(storage.store.entries(address.component, "reminder", address, None, 1))
-            or await state.scan("failed", b"", b"\xff", 1)
-            or await state.scan("result", b"", b"\xff", 1)
-        ):
+        reminders = await storage.read(storage.store.entries(address.component, "reminder", address, None, 1))
+        if reminders or await state.scan("failed", b"", b"\xff", 1):
             return False
         return state.is_loaded and state.submits == submits
