@@ -204,6 +204,32 @@ async def test_rows_of_a_daemon_end_after_its_worker_has_gone_for_good(monkeypat
         assert "received" not in await kinds(first)
 
 
+@on_every_store
+@in_event_loop
+async def test_place_of_a_dead_daemon_is_forgotten_only_when_its_last_commit_cannot_arrive(store, monkeypatch):
+    monkeypatch.setattr(orphans, "IDLE_SECONDS", 0.02)
+    app = q.App("daemons")
+
+    @app.daemon(per="worker")
+    class Agent(q.Component[None]):
+        @q.call(idempotent=True)
+        async def note(self) -> None:
+            await self.state.map("notes", int).put("a", 1)
+
+    async with run_app(app, store=store, workers=2) as rig:
+        first, second = rig.workers
+        late = []
+        monkeypatch.setattr(second.store, "commit", lambda commit: late.append(commit) or asyncio.Future())
+        call = asyncio.ensure_future(Agent.at(worker=second.name, idempotency_key="key", timeout=60).note())
+        await until(lambda: len(late), 1)
+        await until(lambda: first.client.count(prefix="places/"), 2)
+        call.cancel()
+        await rig.kill(second)
+        await until(lambda: first.client.count(prefix="places/"), 1)
+        with pytest.raises(Moved):  # or else nobody would sweep its result
+            await first.store.commit(late[0])
+
+
 @in_event_loop
 async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts(not_finalized):
     app, customer, _ = declare()

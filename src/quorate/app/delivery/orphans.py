@@ -89,10 +89,21 @@ class OrphanFinder:
             entries = [entry async for entry in self._store.due((daemon.name, place), now)]
             if any(entry.kind != "reminder" and entry.due <= now for entry in entries):
                 places.append(place)
-            elif not entries and await client.get(claim_key(daemon.name, place)) is None:  # the table may be behind
-                unchanged = op.mod_revision(row.key) == row.mod_revision
-                await commit_with_reserve(client.transaction().when(unchanged).then(op.delete(row.key)))
+            elif not entries:
+                await self._forget((daemon.name, place), row.key, row.mod_revision)
         return places
+
+    async def _forget(self, slot_id: SlotId, key: bytes, revision: int) -> None:
+        """Delete the record of a slot without timed entries, once no commit of its former owner can add one."""
+        is_unclaimed = op.missing(claim_key(*slot_id))  # the table may be behind
+        touch = self._client.transaction().when(is_unclaimed, op.mod_revision(key) == revision).then(op.put(key, b"1"))
+        if not (touched := await commit_with_reserve(touch)):
+            return
+        # Epochs are revisions, so this one is above that of each former owner and below that of each later one.
+        await self._store.take(slot_id, touched.revision)
+        if not [entry async for entry in self._store.due(slot_id, time.time())]:
+            unchanged = op.mod_revision(key) == touched.revision
+            await commit_with_reserve(self._client.transaction().when(unchanged).then(op.delete(key)))
 
     async def _places_with_messages(self, component: str) -> list[str]:
         places, scan = dict[str, None](), PacedScan(partial(self._store.entries, component, "message", None), PAGE_ROWS)
