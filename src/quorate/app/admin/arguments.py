@@ -1,4 +1,4 @@
-"""Assigns the words of ``quorate app call`` to the parameters of a method. Pure."""
+"""Converts the words of ``quorate app call`` and ``quorate app runs signal`` to their declared types. Pure."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Method
-from quorate.app.values.json import parse_word, read_arguments
+from quorate.app.values.json import parse_word, read_arguments, read_value
 from quorate.errors import InvalidArgument
 
-__all__ = ["parse_arguments"]
+__all__ = ["parse_arguments", "parse_signal"]
 
 
 def parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
@@ -26,3 +27,14 @@ def parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
     method.encode_arguments((None,) * len(positional), dict.fromkeys(named))  # checks their number and names
     named |= zip((parameter.name for parameter in method.parameters), positional, strict=False)
     return read_arguments(method, {name: parse_word(word) for name, word in named.items()}, is_shell=True)
+
+
+def parse_signal(definition: Definition, name: str, word: bytes) -> bytes:
+    """Return the stored form of a signal's value. Raises InvalidArgument."""
+    program = getattr(definition.cls, "__quorate_program__", None)
+    if program is None:
+        raise InvalidArgument(f"{definition.name} is not a workflow, so it has no signals: use `quorate app call`")
+    if name not in program.signals:
+        raise InvalidArgument(f"unknown signal {name!r}: {definition.name} has {', '.join(program.signals) or 'none'}")
+    value = read_value(parse_word(word), program.signals[name], definition.extensions.codec, name=name, is_shell=True)
+    return bytes(program.encode(value, program.signals[name], f"the signal {name}"))

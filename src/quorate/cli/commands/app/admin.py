@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+import os
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec
 
 import click
 
 from quorate import aio
+from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.connection import Admin
 
-__all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "store_option"]
+__all__ = ["app_argument", "asynchronous", "connect_admin", "print_value", "read_json", "store_option"]
 
 P = ParamSpec("P")
 
@@ -44,6 +48,21 @@ async def connect_admin(name: str, url: str | None, timeout: float) -> AsyncIter
 
     async with aio.connect(url, timeout=timeout) as client, open_admin(client, name) as admin:
         yield admin
+
+
+def read_json(word: bytes) -> bytes:
+    """Return the JSON in ``@FILE``, or in standard input for ``-``, and any other word itself."""
+    from quorate.app.values.json import parse_json
+
+    if word != b"-" and not word.startswith(b"@"):
+        return word
+    source = "standard input" if word == b"-" else os.fsdecode(word[1:])
+    try:
+        text = sys.stdin.buffer.read() if word == b"-" else Path(source).read_bytes()
+        parse_json(text)  # unlike a word, it is never plain text
+    except (InvalidArgument, OSError) as error:
+        raise InvalidArgument(f"cannot read {source}: {getattr(error, 'strerror', None) or error}") from None
+    return text
 
 
 def print_value(value: Any, *, indent: int | None = 2) -> None:

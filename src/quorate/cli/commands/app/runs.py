@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value
+from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, read_json
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_check import check
 from quorate.cli.commands.app.run_repair import resume
@@ -190,12 +190,17 @@ async def _changing(**target: Any) -> AsyncIterator[RunControl]:
 async def signal(
     workflow: str, id: str, signal_name: str, value: bytes, idempotency_key: str | None, as_json: bool, **target: Any
 ) -> None:
-    """Send a signal, which is kept until the run waits for it."""
-    from quorate.app.admin.runs import parse_signal
+    """Send a signal, which is kept until the run waits for it.
 
-    data = parse_signal(signal_name, value)
-    async with _changing(**target) as control:
-        await control.signal(workflow, id, signal_name, data, idempotency_key=idempotency_key)
+    The value is read like an argument of `quorate app call`, or from FILE, or from standard input if it is -.
+    """
+    from quorate.app.admin.runs import control_runs, read_signal
+
+    value = read_json(value)
+    async with connect_admin(**target) as admin:
+        await admin.check_may_write()
+        data = await read_signal(admin, workflow, signal_name, value)
+        await control_runs(admin).signal(workflow, id, signal_name, data, idempotency_key=idempotency_key)
     report_done(as_json, f"sent {signal_name} to {workflow} {id}", workflow=workflow, id=id)
 
 

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
+from quorate.cli.commands.app.admin import (
+    app_argument,
+    asynchronous,
+    connect_admin,
+    print_value,
+    read_json,
+    store_option,
+)
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import print_json, readable, report_done
@@ -165,7 +170,7 @@ async def get_state(
 @state.command("set")
 @app_argument
 @click.argument("component")
-@click.argument("words", metavar="[KEY] JSON", type=KEY, nargs=-1, required=True)
+@click.argument("words", metavar="[KEY] JSON|@FILE", type=KEY, nargs=-1, required=True)
 @map_option
 @item_option
 @click.option("--schema", type=click.IntRange(0, 2**31), help="Schema of the value.  [default: the old value's]")
@@ -177,8 +182,9 @@ def set_state(
 ) -> None:
     """Replace the value of KEY.
 
-    If JSON is -, the value is read from standard input. The owner of KEY lets running calls finish, stores the value,
-    and starts a new instance. To keep what calls write meanwhile, pass the output of `state get` to --if-value.
+    If JSON is -, the value is read from standard input. State declares no type, so put a Decimal in double quotes. The
+    owner of KEY lets running calls finish, stores the value, and starts a new instance. To keep what calls write
+    meanwhile, pass the output of `state get` to --if-value.
 
     Exit codes: 0 the value is stored; 1 the condition does not hold, or the command has failed.
     """
@@ -188,7 +194,7 @@ def set_state(
         raise InvalidArgument("too many arguments: put single quotes around the JSON")
     if map_name is not None and (item is None or schema is not None):
         raise InvalidArgument("a map is set item by item, and has no schema: write --map NAME --item KEY")
-    value = from_json(parse_json(sys.stdin.buffer.read() if words[-1] == b"-" else words[-1], is_shell=True))
+    value = from_json(parse_json(read_json(words[-1]), is_shell=True))
     _write(words[0] if len(words) == 2 else None, value, schema, map_name, item, **options)
 
 
@@ -256,8 +262,8 @@ def _read_expected(text: bytes) -> bytes:
     from quorate.app.values.json import from_json, parse_json
 
     try:
-        return from_json(parse_json(Path(os.fsdecode(text[1:])).read_bytes() if text.startswith(b"@") else text))
-    except (InvalidArgument, OSError) as error:
+        return from_json(parse_json(read_json(text), is_shell=True))
+    except InvalidArgument as error:
         raise InvalidArgument(f"cannot read --if-value: {error}") from None
 
 
