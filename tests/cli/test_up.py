@@ -157,6 +157,21 @@ def test_command_gets_the_cluster_and_its_exit_code_is_returned(tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []  # the directories were temporary
 
 
+def test_commands_in_the_same_directory_find_a_temporary_cluster(tmp_path: Path) -> None:
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    up = ("up", "--nodes", "1", "--", sys.executable, "-c", "print('running'); __import__('time').sleep(1000)")
+    with Command(*up, cwd=tmp_path) as first:
+        first.line("running")
+        assert invoke("put", "--timeout=30", "a", "1", cwd=tmp_path).exit_code == 0
+        assert "no cluster given" in invoke("get", "a", cwd=elsewhere).output
+        with Command(*up, cwd=tmp_path) as second:
+            second.line("running")
+            assert "several clusters" in invoke("get", "a", cwd=tmp_path).output
+            second.end()
+        first.end()
+    assert "no cluster given" in invoke("get", "a", cwd=tmp_path).output
+
+
 def refused(*arguments: str) -> str:
     result = CliRunner().invoke(main, ["up", *arguments])
     assert result.exit_code == 2, result.output

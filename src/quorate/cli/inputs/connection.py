@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
-from quorate.cli.data.cluster_directory import running_url
+from quorate.cli.inputs.local_cluster import local_url
 from quorate.cli.inputs.options import Seconds, combine, json_option
 from quorate.client.urls import VARIABLE
 
 __all__ = ["client_options", "url_option"]
 
 url_option = click.option(
-    "--url", envvar=VARIABLE, default=running_url, metavar="URL",
+    "--url", envvar=VARIABLE, default=local_url, metavar="URL",
     help="quorate://host:port,host:port.  [default: QUORATE_URL, or `quorate up` in this directory]",
 )  # fmt: skip
 client_options = combine(

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory, running_url
+from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
+from quorate.cli.inputs.local_cluster import local_url
 from quorate.cli.inputs.options import console_option
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
@@ -104,7 +105,7 @@ def run(
         raise ConfigError(f"invalid --advertise {advertise!r} for {workers} workers: omit the port")
     stop_seconds = to_seconds(stop_seconds, "--stop-seconds")
     settings = WorkerSettings(
-        target, url or running_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds
+        target, url or local_url(), name, listen, advertise, zone, labels, http, log_level, log_format, stop_seconds
     )
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster

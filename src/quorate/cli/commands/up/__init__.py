@@ -16,6 +16,7 @@ import click
 from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory
+from quorate.cli.inputs.local_cluster import temporary_prefix
 from quorate.cli.inputs.options import console_option
 from quorate.cli.inputs.settings import PathParam, RaftParam
 from quorate.cli.inputs.trailing_command import TrailingCommand
@@ -66,7 +67,7 @@ def up(
     with contextlib.ExitStack() as stack:
         is_temporary = bool(command) and path is None
         if is_temporary:
-            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=temporary_prefix())))
             port = port or 0
         directory = ClusterDirectory(path or Path(DEFAULT_DIRECTORY), nodes=nodes, port=port)
         code = run_cluster(
