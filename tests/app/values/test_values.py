@@ -350,6 +350,17 @@ def test_attribute_that_arrives_as_plain_data_is_logged(caplog):
     assert "the attribute code of Unannotated arrives as plain data: annotate it" in caplog.text
 
 
+def test_annotation_that_exists_only_for_type_checkers_is_named_and_spares_the_others(caplog):
+    class Late(Exception):
+        def __init__(self, event: "OnlyForCheckers", colors: list[Color]) -> None:  # noqa: F821
+            self.event, self.colors = event, colors
+
+    assert vars(travel(Late(Created(1), [Color.RED]))) == {"event": {"id": 1}, "colors": [Color.RED]}
+    [warning] = [text for text in caplog.messages if "plain data" in text]
+    assert "'OnlyForCheckers' is not defined" in warning
+    assert "TYPE_CHECKING" in warning
+
+
 def test_decimal_inside_a_json_setting_keeps_its_digits():
     settings = msgspec.defstruct("Settings", [("prices", dict[str, Decimal]), ("rest", list)])
     with quorate.local() as client:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import logging
 import math
+import os
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, Final, final
 
 __all__ = ["Watchdog"]
@@ -21,6 +23,7 @@ BEAT_SECONDS: Final = 0.2
 LATE_SECONDS: Final = 0.02
 """A beat that is later than this shows that the loop has not read its sockets for a while."""
 FRAMES_SHOWN: Final = 12
+_STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__)
 
 _log = logging.getLogger("quorate.app")
 
@@ -42,6 +45,7 @@ class Watchdog:
         for name, function in functions:
             if code := getattr(inspect.unwrap(function), "__code__", None):
                 self._names.setdefault(code, []).append(name)  # components may inherit the same method
+        self._outer = _code_around_loop()
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._stopped = threading.Event()
@@ -88,15 +92,45 @@ class Watchdog:
         if innermost is None or not self._loop.is_running():
             return False
         frames = list(traceback.walk_stack(innermost))
-        ours = [(frame.f_code, line) for frame, line in frames if frame.f_code in self._names]
-        if needs_method and not ours:
+        places = [
+            (frame.f_code, line) for frame, line in frames if _is_foreign(frame) and frame.f_code not in self._outer
+        ]
+        methods = [(code, line) for code, line in places if code in self._names]
+        if needs_method and not methods:
             return False
         self._on_block(asyncio.current_task(self._loop))
-        code, line = ours[0] if ours else (innermost.f_code, frames[0][1])
+        stack = "".join(traceback.StackSummary.extract(reversed(frames[:FRAMES_SHOWN])).format()).rstrip()
+        if not places:
+            _log.warning(
+                "the event loop has not turned for %.1f s although it runs none of the program's code, so its worker "
+                "serves nothing and may lose its slots; check whether the machine is overloaded, or a thread holds the "
+                "GIL\n%s",
+                seconds, stack,
+            )  # fmt: skip
+            return True
+        own = [(code, line) for code, line in places if "site-packages" not in code.co_filename]
+        code, line = (methods or own or places)[0]
+        advice = "a plain `def` method or to asyncio.to_thread()"
+        if any(frame.f_globals.get("__name__") == "quorate.app.workflows.loop" for frame, _ in frames):
+            advice = "a plain `def` @q.step"  # run() may not use a thread
         _log.warning(
             "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and will lose its slots; "
-            "move the work to a plain `def` method or to asyncio.to_thread()\n%s",
-            " or ".join(self._names[ours[-1][0]]) if ours else f"{code.co_name}()", seconds, code.co_filename, line,
-            "".join(traceback.StackSummary.extract(reversed(frames[:FRAMES_SHOWN])).format()).rstrip(),
+            "move the work to %s\n%s",
+            " or ".join(self._names[methods[-1][0]]) if methods else f"{code.co_name}()", seconds, code.co_filename,
+            line, advice, stack,
         )  # fmt: skip
         return True
+
+
+def _is_foreign(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the program or to one of its libraries, and not to Python or Quorate."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    if package in sys.stdlib_module_names:  # the program may have a module of the same name
+        return not frame.f_code.co_filename.startswith((_STANDARD_LIBRARY, "<frozen "))
+    return package not in ("quorate", "uvloop")
+
+
+def _code_around_loop() -> set[CodeType]:
+    """Return the functions that have started the running event loop, such as the program's ``main``."""
+    codes = [frame.f_code for frame, _ in traceback.walk_stack(None)]
+    return set(itertools.takewhile(lambda code: not code.co_flags & inspect.CO_COROUTINE, reversed(codes)))

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any, Final, cast, final, get_type_hints
 from uuid import UUID
 
@@ -45,6 +46,9 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.limits import VALUE_BYTES_MAX
+
+if sys.version_info >= (3, 14):
+    import annotationlib
 
 __all__ = ["Exceptions", "is_prevention", "members_of"]
 
@@ -84,7 +88,7 @@ def is_prevention(error: BaseException) -> bool:
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
     if origin.startswith("quorate.app."):  # a nested call that is too slow or too large would fail again
-        return not isinstance(error, (RequestTimeout, LimitExceeded))
+        return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
     return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
 
 
@@ -208,7 +212,8 @@ class Exceptions:
             else:
                 if name in attributes and (cls, name) not in self._plain_attributes:
                     self._plain_attributes.add((cls, name))
-                    _log.warning("the attribute %s of %s arrives as plain data: annotate it", name, cls.__name__)
+                    advice = _advice_for(cls, name)
+                    _log.warning("the attribute %s of %s arrives as plain data: %s", name, cls.__name__, advice)
 
     def restore(self, failure: CallFailed) -> Exception | None:
         """Return the declared exception behind a failure, if this process knows its class. No constructor runs."""
@@ -292,16 +297,52 @@ def _has_same_classes(value: Any, copy: Any) -> bool:
     return ours == theirs
 
 
-def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
-    """Return the annotations of a class, of the parameters of its constructors, and of its properties."""
-    types: dict[str, Any] = {}
-    for annotated in (*(vars(base).get("__init__") for base in reversed(cls.__mro__)), cls):
-        with contextlib.suppress(NameError, TypeError):  # such attributes arrive as plain values
-            types.update(get_type_hints(annotated))
+def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
+    """Yield the annotations of a class's properties, of its constructors' parameters and of the class itself.
+
+    Each comes with its type, or with the error of resolving it. A later one replaces an earlier one.
+    """
     for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
-        with contextlib.suppress(NameError, TypeError, KeyError):
-            types.setdefault(name, get_type_hints(member.fget)["return"])
-    return types
+        yield from ((name, hint) for part, hint in _resolved(member.fget) if part == "return")
+    bases = cls.__mro__[::-1]
+    for annotated in (*(vars(base).get("__init__") for base in bases), *bases):
+        yield from _resolved(annotated)
+
+
+def _resolved(annotated: Any) -> Iterator[tuple[str, Any]]:
+    """Resolve each annotation by itself, because the name in another one may exist only for type checkers."""
+    if isinstance(annotated, type):
+        names = dict(vars(annotated)) | getattr(sys.modules.get(annotated.__module__), "__dict__", {})
+    elif inspect.isfunction(annotated):
+        names = getattr(inspect.unwrap(annotated), "__globals__", {})
+    else:
+        return
+    if sys.version_info >= (3, 14):
+        hints = annotationlib.get_annotations(annotated, format=annotationlib.Format.FORWARDREF)
+    else:
+        hints = inspect.get_annotations(annotated)
+    for name, hint in hints.items():
+        try:
+            yield name, get_type_hints(SimpleNamespace(__annotations__={name: hint}), names)[name]
+        except (NameError, TypeError, AttributeError) as error:  # noqa: PERF203
+            yield name, error
+
+
+def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
+    """Return the types of a class's attributes. One without a usable annotation arrives as plain data."""
+    return {name: hint for name, hint in _annotations(cls) if not isinstance(hint, Exception)}
+
+
+def _advice_for(cls: type[Exception], attribute: str) -> str:
+    """Return how an attribute that arrives as plain data can keep its type."""
+    hints = dict(_annotations(cls))
+    hint = hints.get(attribute, hints.get(attribute.lstrip("_"), Any))
+    if isinstance(hint, Exception):
+        return (
+            f"its annotation cannot be resolved ({hint}); import that name at the top level of the module, and not "
+            "only under TYPE_CHECKING"
+        )
+    return "annotate it" if hint is Any else "its value is not read back as it is, so correct it or its annotation"
 
 
 def _can_be_ctrl_c() -> bool:
