@@ -391,3 +391,13 @@ def test_names_may_contain_a_slash(threads: quorate.Client) -> None:
         assert [instance.service for instance in threads.services.discover()] == ["team/api%"]
         assert threads.services.discover("team") == []
         assert threads.services.pick("team/api%").port == 1
+
+
+@pytest.mark.parametrize(
+    "details", [{"tags": ["v\udcff"]}, {"metadata": {"zone": "\ud800"}}, {"metadata": {"\udcff": "a"}}]
+)
+def test_text_that_would_change_is_refused(client: Any, details: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument, match="UTF-8"):
+        client.services.register("api", "127.0.0.1", 8000, **details)
+    with client.services.register("api", "127.0.0.1", 8000) as registration, pytest.raises(InvalidArgument):
+        registration.update(**details)

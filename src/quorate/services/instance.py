@@ -106,6 +106,9 @@ def instance_of(
     if isinstance(weight, bool) or not isinstance(weight, (int, float)) or not 0 < weight < math.inf:
         raise InvalidArgument(f"invalid weight {weight!r}: expected a number above 0")
     details = {str(key): str(value) for key, value in metadata.items()}
+    for text in (parsed.host, *names, *details, *details.values()):
+        if any("\ud800" <= character <= "\udfff" for character in text):
+            raise InvalidArgument(f"invalid address, tag or metadata {text!r}: expected text that UTF-8 can encode")
     return Instance(service, parsed.host, parsed.port, names, details, float(weight))
 
 
@@ -118,7 +121,7 @@ def encoded(instance: Instance) -> bytes:
             "reason": instance.reason,
         },
         ensure_ascii=False, separators=(",", ":"),
-    ).encode(errors="replace")  # fmt: skip
+    ).encode(errors="replace")  # only a reason may need that  # fmt: skip
 
 
 def decoded(service: str, value: bytes) -> Instance | None:
