@@ -1,6 +1,7 @@
 """``items()``, ``keys()`` and ``values()`` of maps agree with a sorted dict."""
 
 import itertools
+from collections.abc import AsyncGenerator
 
 import pytest
 
@@ -70,3 +71,26 @@ async def test_plain_methods_iterate_with_for_and_mistakes_are_explained():
             await Shelf.at("a").last(-1)
         with pytest.raises(CallFailed, match="async for"):
             await Shelf.at("a").forgets_async()
+
+
+@in_event_loop
+async def test_listing_has_the_methods_of_an_async_generator():
+    other = q.App("generators")
+
+    @other.sharded(slots=1)
+    class Library(q.Component[str]):
+        @q.call
+        async def look(self) -> None:
+            books = self.state.map("books", int)
+            for name in "abc":
+                await books.put(name, 1)
+            items = books.items()
+            assert isinstance(items, AsyncGenerator)
+            assert [await items.asend(None), await items.asend(None)] == [("a", 1), ("b", 1)]
+            with pytest.raises(KeyError):
+                await items.athrow(KeyError)
+            with pytest.raises(StopAsyncIteration):
+                await items.asend(None)
+
+    async with run_app(other):
+        await Library.at("a", timeout=60).look()
