@@ -233,7 +233,7 @@ class Running:
         inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
         scheduler.register(Reminders(host, poison), Outbox(definitions, table, self.caller, problems), Sweeps())
-        self.host, self.expiry = host, ExpiryScan(host, table)
+        self.host, self.expiry = host, ExpiryScan(host, table, self.client)
         if self.app.jobs:
             jobs = {name: job.with_resources(self.resources) for name, job in self.app.jobs.items()}
             self.scheduler = JobScheduler(host, table, definitions["jobs"], jobs)

@@ -81,8 +81,8 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
         if not bare(url):
             raise ConfigError(
                 f"no cluster given: pass a URL ({FORM}) or set {VARIABLE}. `quorate up` starts a cluster on this "
-                "machine, and commands in the same directory find it; quorate.local() starts a node in this "
-                "process, for development and tests"
+                "machine, which `quorate` commands in the same directory find unless it has --dir; quorate.local() "
+                "starts a node in this process, for development and tests"
             )
     if not isinstance(url, str):
         raise ConfigError(f"invalid URL: expected text such as {FORM}, not {type(url).__name__}")

@@ -10,7 +10,9 @@ import dataclasses
 import functools
 import inspect
 import itertools
+import operator
 import sys
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import date, time, timedelta
@@ -27,6 +29,9 @@ __all__ = ["Omit", "dump", "is_excluded", "is_generated", "is_model", "is_pydant
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
+
+_EXCLUSIONS: Final = frozenset({"serialization_exclude", "serialization_exclude_if"})
+_building: Final = threading.Lock()
 
 Omit: TypeAlias = Callable[[Any, str], bool]
 
@@ -54,12 +59,73 @@ def _adapter(annotation: Any) -> Any:
     return pydantic.TypeAdapter(annotation)
 
 
+@functools.lru_cache(maxsize=1024)
+def _serializer(cls: Any) -> Any:
+    """Return a serializer of a class that excludes no field, at any depth."""
+    from pydantic_core import SchemaSerializer
+
+    adapter = _adapter(cls)
+    adapter.rebuild(raise_errors=False)  # it may have named a class that was not defined yet
+    classes: set[Any] = set()
+    schema = _without_exclusions(adapter.core_schema, classes)
+    if schema is adapter.core_schema:
+        return adapter.serializer
+    with _building:  # pydantic would take the serializer of each complete class instead of its schema
+        complete = [one for one in classes if vars(one).get("__pydantic_complete__")]
+        try:
+            for one in complete:
+                one.__pydantic_complete__ = False
+            return SchemaSerializer(schema)
+        finally:
+            for one in complete:
+                one.__pydantic_complete__ = True
+
+
+def _without_exclusions(node: Any, classes: set[Any]) -> Any:
+    """Return a part of a schema, or its copy if it has exclusions. Collects the classes of models and dataclasses."""
+    if type(node) in (list, tuple):
+        items = [_without_exclusions(item, classes) for item in node]
+        return node if all(map(operator.is_, items, node)) else type(node)(items)
+    if type(node) is not dict:
+        return node
+    is_schema = isinstance(node.get("type"), str)  # or else it maps the names of fields to their schemas
+    if is_schema and _is_serialized_as_any(node):
+        return node | {"serialization": {"type": "function-plain", "function": _dump_models}}
+    if is_schema and node["type"] in ("model", "dataclass"):
+        classes.add(node["cls"])
+    parts = {
+        name: part if is_schema and name in ("default", "metadata") else _without_exclusions(part, classes)
+        for name, part in node.items()
+        if not (is_schema and name in _EXCLUSIONS and part)
+    }
+    return node if len(parts) == len(node) and all(map(operator.is_, parts.values(), node.values())) else parts
+
+
+def _is_serialized_as_any(schema: dict[str, Any]) -> bool:
+    """Return whether a schema is that of ``SerializeAsAny``, which leaves each model to its own serializer."""
+    own = schema.get("serialization", {})
+    return own.get("type") == "any" or "SerializeAsAny" in getattr(own.get("function"), "__qualname__", "")
+
+
+def _dump_models(value: Any) -> Any:
+    """Dump the models in a value, and leave the rest to pydantic."""
+    if type(value) in (list, tuple):
+        return type(value)(map(_dump_models, value))
+    if type(value) is dict:
+        return {key: _dump_models(item) for key, item in value.items()}
+    return _dump_python(value) if hasattr(type(value), "__pydantic_serializer__") else value
+
+
+def _dump_python(value: Any) -> Any:
+    return _serializer(value.__class__).to_python(value, by_alias=False, round_trip=True)
+
+
 def dump(value: Any, omit: Omit | None = None) -> Any:
     """Return all data of a value in types that msgspec encodes, including secrets and excluded fields.
 
     ``omit(record, name)`` says which fields to leave out. Raises ValueError if an extra has the name of a field.
     """
-    return _complete(value, _adapter(value.__class__).dump_python(value, by_alias=False, round_trip=True), omit)
+    return _complete(value, _dump_python(value), omit)
 
 
 def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:

@@ -17,6 +17,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.admin import requests
+from quorate.app.admin.arguments import parse_signal
 from quorate.app.core._core import Changes
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
@@ -94,6 +95,8 @@ class RequestHandler:
                 return await self._store.entries(component, listed, of, after, limit)
             case requests.ParseKey(component, text):
                 return parse_key(self._host.definitions[component], text)
+            case requests.ParseSignal(workflow, signal, word):
+                return parse_signal(self._host.definitions[workflow], signal, word)
             case requests.Measure():
                 return Traffic(self._meter.report(), self._host.active)
             case requests.Examine(for_app):

@@ -24,6 +24,7 @@ from quorate.app.placement.table import (
     FORMAT,
     PLACES,
     PLANS,
+    SCANS,
     SECRET,
     Worker,
     component_key,
@@ -141,6 +142,7 @@ class Removal:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
             await self._catalog.declare(self._record.cluster, for_catalog(remaining, self._admin.table.format))
         await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
+        await self._admin.client.delete(SCANS + name)
         await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
 
     async def _declare(self, name: str, declaration: Declaration) -> None:

@@ -15,8 +15,8 @@ from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.workflows.detached import Collect, Forget
 
 __all__ = [
-    "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "Read", "Release", "Request",
-    "Scan", "Settle", "Write", "WriteIf", "digest_of",
+    "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "ParseSignal", "Read",
+    "Release", "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
 
@@ -59,6 +59,14 @@ class ParseKey(msgspec.Struct, tag=True):
 
     component: str
     text: bytes
+
+
+class ParseSignal(msgspec.Struct, tag=True):
+    """Return the stored form of a signal's value that the operator typed."""
+
+    workflow: str
+    signal: str
+    word: bytes
 
 
 class Measure(msgspec.Struct, tag=True):
@@ -129,4 +137,4 @@ class Release(msgspec.Struct, tag=True):
 Read: TypeAlias = Load | Scan | Keys | Entries
 Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
 """Only the owner of the key answers these."""
-Request: TypeAlias = Read | Change | ParseKey | Measure | Examine | IndexRequest | Collect | Forget
+Request: TypeAlias = Read | Change | ParseKey | ParseSignal | Measure | Examine | IndexRequest | Collect | Forget

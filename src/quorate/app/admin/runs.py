@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -12,15 +13,17 @@ import msgspec
 
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
+from quorate.app.admin.requests import ParseSignal
 from quorate.app.limits.records import check_group
-from quorate.app.values.json import from_json, parse_json
+from quorate.app.placement.table import RUNS_FORMAT
+from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.control import RunControl, RunReport, workflows_of
 from quorate.app.workflows.journal import Status, WorkflowStatus, describe_queue, to_datetime
-from quorate.errors import Indeterminate, InvalidArgument, QuorateError
+from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [
     "RESUMABLE", "STATUSES", "Resumption", "RunFilter", "control_runs", "count_by_status", "count_runs",
-    "describe_status", "find_runs", "list_runs", "parse_signal", "read_reports", "resume_runs", "scan_runs",
+    "describe_status", "find_runs", "list_runs", "read_reports", "read_signal", "resume_runs", "scan_runs",
     "to_document",
 ]  # fmt: skip
 
@@ -81,11 +84,17 @@ def to_document(report: object) -> Any:
     return msgspec.json.decode(msgspec.json.encode(report))
 
 
-def parse_signal(name: str, value: bytes) -> msgspec.Raw:
-    """Return the value of a signal that the operator typed as JSON. Raises InvalidArgument."""
+async def read_signal(admin: Admin, workflow: str, name: str, word: bytes) -> msgspec.Raw:
+    """Return the value of a signal that the operator typed. Only a worker knows its type. Raises InvalidArgument."""
     if not name.isidentifier():
         raise InvalidArgument(f"invalid signal {name!r}: expected the name of a q.Signal of the workflow")
-    return msgspec.Raw(from_json(parse_json(value)))
+    value = parse_word(word)
+    hosts = [worker.name for worker in admin.workers() if workflow in worker.offers and worker.format >= RUNS_FORMAT]
+    if hosts:
+        with contextlib.suppress(Unsupported):
+            request = ParseSignal(workflow, name, word)
+            return msgspec.Raw(await admin.ask_any(request, bytes, lambda worker: worker.name in hosts))
+    return msgspec.Raw(from_json(value))  # workers of Quorate 0.3 only check that the type can read it
 
 
 def _search(admin: Admin, workflow: str, status: str | None, reverse: bool = False, group: str = "") -> Search:
@@ -184,7 +193,8 @@ async def _resume(control: RunControl, workflow: str, id: str, from_step: int | 
     try:
         await control.resume(workflow, id, from_step=from_step)
     except QuorateError as error:
-        return Resumption(id, "unknown" if isinstance(error, Indeterminate) else "refused", str(error))
+        is_unknown = isinstance(error, Indeterminate) and not isinstance(error, NotHappened)
+        return Resumption(id, "unknown" if is_unknown else "refused", str(error))
     return Resumption(id, "resumed")
 
 

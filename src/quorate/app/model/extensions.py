@@ -13,7 +13,7 @@ from quorate.app.core.variables import current_headers
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.exceptions import Exceptions
-from quorate.errors import CallFailed, Indeterminate
+from quorate.errors import CallFailed, Indeterminate, NotHappened
 
 __all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoing", "Proceed", "outcome_of"]
 
@@ -45,7 +45,7 @@ def outcome_of(error: BaseException | None) -> str:
         return "ok"
     if isinstance(error, CallFailed):
         return "declared" if error._declared else "error"
-    return "interrupted" if isinstance(error, Indeterminate) else "refused"
+    return "interrupted" if isinstance(error, Indeterminate) and not isinstance(error, NotHappened) else "refused"
 
 
 class Observer:

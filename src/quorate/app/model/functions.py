@@ -42,15 +42,15 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     future = context.runtime.threads.submit(contextvars.copy_context().run, function)
     future.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(ended.set))
-    is_cancelled = False
+    cancellation = None
     while not ended.is_set():
         try:
             await ended.wait()
-        except asyncio.CancelledError:  # noqa: PERF203
-            is_cancelled = True
+        except asyncio.CancelledError as error:  # noqa: PERF203
+            cancellation = cancellation or error  # AnyIO recognizes its own by the message
             future.cancel()
-    if is_cancelled:
-        raise asyncio.CancelledError
+    if cancellation is not None:
+        raise cancellation
     return future.result()
 
 

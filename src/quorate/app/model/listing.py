@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from typing import TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from typing import Any, NoReturn, TypeVar
 
 from quorate.app.model.functions import wait
 from quorate.errors import ConfigError
@@ -14,7 +14,7 @@ __all__ = ["Listing"]
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Listing(AsyncIterator[T_co]):
+class Listing(AsyncGenerator[T_co, None]):
     """Values that are read page by page: use ``async for``, or ``for`` in a plain ``def`` method."""
 
     def __init__(self, values: AsyncIterator[T_co]) -> None:
@@ -22,6 +22,17 @@ class Listing(AsyncIterator[T_co]):
 
     async def __anext__(self) -> T_co:
         return await anext(self._values)
+
+    async def asend(self, value: None) -> T_co:
+        """Return the next value, as an async generator does."""
+        return await anext(self)
+
+    async def athrow(self, error: Any, value: Any = None, traceback: Any = None, /) -> NoReturn:
+        """End the iteration and raise an exception, as an async generator does."""
+        await self.aclose()
+        if isinstance(error, type):
+            error = value if isinstance(value, error) else error() if value is None else error(value)
+        raise error
 
     async def aclose(self) -> None:
         """End the iteration early. Dropping the iterator does the same."""

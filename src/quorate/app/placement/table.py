@@ -48,6 +48,9 @@ SECRET: Final = "secret"
 PLACES: Final = "places/"
 """The prefix of the daemons' rows ``places/<component>/<node or worker>``, outside the table; see ``orphans.py``."""
 
+SCANS: Final = "scans/"
+"""The prefix of the rows ``scans/<component>``, outside the table; see ``cleanup/progress.py``."""
+
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"

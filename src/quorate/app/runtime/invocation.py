@@ -27,7 +27,9 @@ class Invocation(BaseInvocation):
 
     def overloaded(self, key: object, reason: str) -> Overloaded:
         """Return the error for not starting the invocation."""
-        return Overloaded(f"{key}: {self.name}() was not started, because it could not finish in time: {reason}")
+        error = Overloaded(f"{key}: {self.name}() was not started, because it could not finish in time: {reason}")
+        error._is_too_late = True
+        return error
 
     def around(self, proceed: Proceed) -> Awaitable[Any]:
         """Run the user's code inside the app's middleware."""

@@ -43,7 +43,7 @@ async def run_standalone(
         return failure
 
     is_abandoned = is_late = False
-    task = asyncio.Task(run())
+    task = asyncio.create_task(run())
     try:
         await asyncio.wait([task], timeout=limit)
         if is_late := task.cancel():

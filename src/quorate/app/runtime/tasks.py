@@ -131,7 +131,7 @@ class Tasks:
             coroutine.close()
 
         is_created, wrapper = False, run()
-        wrapper.__qualname__ = getattr(coroutine, "__qualname__", wrapper.__qualname__)
+        wrapper.__qualname__ = getattr(coroutine, "__qualname__", "task")  # type: ignore[attr-defined]
         task, is_created = self.loop.create_task(wrapper), True
         task.add_done_callback(close)
         return task

@@ -27,7 +27,7 @@ def local_url() -> str | None:
     """Return the URL of that cluster, or None. Raises ConfigError if several temporary ones are running."""
     if (url := running_url()) is not None:
         return url
-    urls = []
+    urls: list[str] = []
     with contextlib.suppress(OSError):  # there is no temporary directory
         for path in Path(tempfile.gettempdir()).glob(f"{temporary_prefix()}*"):
             with contextlib.suppress(OSError):  # it has just been removed
