@@ -10,6 +10,8 @@ from typing import Final
 
 from quorate.app import Running
 from quorate.app.core.records.wire import PING, Call
+from quorate.app.jobs.scheduler import JobScheduler
+from quorate.app.model.context import Context
 from quorate.app.placement.plan import next_plan
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
@@ -50,10 +52,12 @@ def find_work(running: Running) -> str:
         return ""
     if not (running.dispatcher.is_idle and running.expiry.is_idle):
         return "a reminder or a message"
-    if scheduler is not None and not scheduler.is_waiting:
+    if scheduler is not None and not (scheduler.is_waiting or _all_jobs_wait_for_limits(running, scheduler)):
         return "a job"
     if running.engine is not None and running.engine.busy:
         return "a step of a workflow"
+    if running.desks is not None and running.desks.is_busy:
+        return "a limit"
     if not running.topics.is_idle:
         return "a subscription"
     if running.indexes is not None and (work := running.indexes.work()):
@@ -61,6 +65,13 @@ def find_work(running: Running) -> str:
     if host._ending:
         return "a deactivation"
     return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""
+
+
+def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:
+    """Return whether the running jobs wait in ``acquire()``, which may need the clock to advance."""
+    waiting = {one for one in running.desks.waiting_contexts if type(one) is Context} if running.desks else ()
+    is_stepping = scheduler._stepping or scheduler._changed.is_set() or not scheduler._next_steps.is_idle
+    return not is_stepping and len(waiting) == sum(len(runner.tasks) for runner in scheduler.runners.values())
 
 
 async def flush_connections(callers: Sequence[Running]) -> None:

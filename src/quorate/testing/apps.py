@@ -120,6 +120,8 @@ class AppRig:
         """The keys that may be busy. Workers and alarms add them, and they are removed when they are found idle."""
         self._streaming: dict[Activation, None] = {}
         """The keys with open streams. The end of a stream is a use of its key."""
+        self._limited: dict[Activation, None] = {}
+        """The keys whose calls wait in ``acquire()``, which may need the clock to advance."""
         self._has_worked = False
         self._uses: weakref.WeakKeyDictionary[Activation, tuple[float, float]] = weakref.WeakKeyDictionary()
         """The last use of each key, by the system's clock and by the test's."""
@@ -157,13 +159,20 @@ class AppRig:
                 raise _unsettled(work)
             await asyncio.sleep(0.001 if work and turn > BUSY_TURNS else 0)
 
+    def _waits_for_limit(self, invocation: object) -> bool:
+        return any(worker.desks and invocation in worker.desks.waiting_contexts for worker in self.workers)
+
     def _find_work(self) -> object:
+        for activation in [one for one in self._limited if not any(map(self._waits_for_limit, one._running))]:
+            self._used[activation] = self._limited.pop(activation)
         for activation in [activation for activation in self._streaming if not activation._streams]:
             self._used[activation] = self._streaming.pop(activation)
         while self._used:
             self._has_worked, activation = True, next(reversed(self._used))
             if (host := self._host_of(activation)) is not None:
-                if activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
+                if activation._running and all(map(self._waits_for_limit, activation._running)):
+                    self._limited[activation] = None
+                elif activation._running or activation.has_waiting or activation._uncommitted or not activation.is_open:
                     return activation
                 self._passivate(host, activation)
                 if activation._streams:

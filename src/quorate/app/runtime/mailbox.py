@@ -23,7 +23,7 @@ from quorate.errors import CallCycle, Overloaded, RequestTimeout
 __all__ = ["Mailbox"]
 
 CALLS_MAX: Final = 10_000
-"""A key refuses calls while this many invocations wait for it. For casts and messages, the limit is QUEUE_MAX."""
+"""A key refuses calls or messages while this many of them wait for it. For casts, the limit is QUEUE_MAX."""
 MARGIN_SECONDS: Final = 0.05
 MARGIN_SHARE: Final = 0.1
 """The answer needs time to reach the caller. The smaller of these two margins is reserved for that."""
@@ -93,7 +93,7 @@ class Mailbox(BaseActivation):
     def _admit(self, invocation: Invocation) -> None:
         kind, line, ahead = invocation.kind, invocation.line, len(self.waiting)
         if kind == "message":
-            self._check_length(len(self.messages or ()), QUEUE_MAX)
+            self._check_length(len(self.messages or ()), CALLS_MAX)
             self._review_by(invocation.start_by)
             return
         if ahead >= QUEUE_MAX and (kind == "cast" or invocation.timeout):

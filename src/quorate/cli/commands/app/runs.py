@@ -46,15 +46,16 @@ def runs() -> None:
 @runs.command("list")
 @app_argument
 @click.argument("workflow", required=False)
-@click.option("--status", metavar="STATUS", help="running, stuck, completed, failed or canceled.")
+@click.option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled.")
+@click.option("--group", metavar="GROUP", help="List only the runs of this group.")
 @click.option("--reverse", is_flag=True, help="List the newest first.")
 @limit_option
 @after_option
 @client_options
 @asynchronous
 async def list_command(
-    workflow: str | None, status: str | None, reverse: bool, limit: int, after: str | None, as_json: bool,
-    **target: Any,
+    workflow: str | None, status: str | None, group: str | None, reverse: bool, limit: int, after: str | None,
+    as_json: bool, **target: Any,
 ) -> None:  # fmt: skip
     """List the runs of WORKFLOW by status and start time.
 
@@ -63,7 +64,7 @@ async def list_command(
     from quorate.app.admin.runs import STATUSES, count_by_status, describe_status, list_runs, to_document
     from quorate.app.workflows.control import workflows_of
 
-    if workflow is None and (reverse or after is not None):
+    if workflow is None and (reverse or after is not None or group is not None):
         raise InvalidArgument("these options belong to a list of runs: add the name of a workflow")
     async with connect_admin(**target) as admin:
         if workflow is None:
@@ -73,7 +74,7 @@ async def list_command(
             rows = [list(row.values()) for row in counts]
             print_page({"workflows": counts, "next": None}, as_json, "workflows", ["workflow", *statuses], rows)
             return
-        page, cursor = await list_runs(admin, workflow, status, after=after, limit=limit, reverse=reverse)
+        page, cursor = await list_runs(admin, workflow, status, after=after, limit=limit, reverse=reverse, group=group)
     rows = [[run.id, run.status, _time(run.started), _time(run.ended), describe_status(run)] for run in page]
     columns = ["id", "status", "started", "ended", "detail"]
     print_page({"runs": to_document(page), "next": cursor}, as_json, "runs", columns, rows, wrapped="detail")
@@ -103,6 +104,7 @@ def _print_report(report: RunReport) -> None:
     run = report.status
     facts = {
         "status": run.status, "detail": describe_status(run) or report.error, "started": _time(run.started),
+        "group": run.group or "", "priority": str(run.priority or ""),
         "ended": _time(run.ended), "input": _value(report.input),
         "result": _value(report.result) if run.status == "completed" else "",
         "unread signals": ", ".join(f"{count} of {name}" for name, count in report.unread_signals.items()),
