@@ -15,6 +15,7 @@ from quorate.app.core import _core
 CORE = Path(__file__).parents[2] / "src/quorate/app/core"
 SUBCLASSES = {
     "BaseActivation": "runtime.activation:Activation",
+    "BaseAttempt": "workflows.attempts:Attempt",
     "BaseCaller": "calling.caller:Caller",
     "BaseClusterStore": "stores.cluster:ClusterStore",
     "BaseConnection": "transport.connection:Connection",
@@ -26,13 +27,15 @@ SUBCLASSES = {
     "BaseKeyState": "state.key:KeyState",
     "BaseMethod": "model.methods:Method",
     "BasePeer": "transport.peers:Peer",
+    "BaseReplay": "workflows.replay:Replay",
+    "BaseRunLoop": "workflows.loop:RunLoop",
     "BaseStateView": "state.view:StateView",
 }
 
 NOT_CODE = re.compile(r'""".*?"""|# [^\n]*', re.DOTALL)
 CLASS = re.compile(r"^cdef class (\w+)(?:\((\w+)\))?:\n((?:(?: .*)?\n)*)", re.MULTILINE)
 VARIABLES = re.compile(r"^( +)cdef (?:public |readonly )?(\w+) ([\w, \[\]]+?) *(?:=.*)?$", re.MULTILINE)
-METHOD = re.compile(r"^    (?:c?p?def [\w ]*?(\w+)\(|((?:\w+ = )+)abstract$)", re.MULTILINE)
+METHOD = re.compile(r"^    (?:c?p?def [\w ]*?(\w+)\(|((?:\w+ = )+)(?:abstract|None *)$)", re.MULTILINE)
 FUNCTION_START = re.compile(r"^(?=(?:    )?c?p?def [\w ]+\()", re.MULTILINE)
 # A cast, `type(self)` or a variable, followed by attributes. The lookahead also finds those inside of a cast.
 ACCESS = re.compile(r"(?=(?:\(<(\w+)\??>(?:[^()]|\(.*?\))*?\)|type\((self)\)|(?<![\w.])(\w+))((?:\.\w+)+))")

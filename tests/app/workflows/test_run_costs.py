@@ -170,8 +170,8 @@ async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes():
 
     async with quorate.aio.local() as client, app.run(client) as worker:
         await until(lambda: bool(worker.host.storage.indexers["Count"].written))
-        assert await Count.at(id := "0123456789abcdef", timeout=PATIENCE).execute(3) == 3
-        rows = [row for row in await client.range() if id.encode() in row.key]
+        assert await Count.at("0123456789abcdef", timeout=PATIENCE).execute(3) == 3
+        rows = [row for row in await client.range() if b"0123456789abcdef" in row.key]
     assert len(rows) == 3
     assert sum(len(row.key) + len(row.value) for row in rows) <= 600
 

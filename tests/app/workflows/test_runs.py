@@ -276,7 +276,7 @@ async def test_runs_are_listed_by_status_and_start_time(world):
     listed = [(status.id, status.status) async for status in world.app.runs(world.Flow)]
     assert listed == [("a", "canceled"), ("c", "running"), ("b", "running")]
     assert [status.waits async for status in world.app.runs(world.Flow, status="running")] == [("signal paid",)] * 2
-    with pytest.raises(InvalidArgument, match="expected one of running, stuck"):
+    with pytest.raises(InvalidArgument, match="expected one of queued, running, stuck"):
         world.app.runs(world.Flow, status="open")
 
 

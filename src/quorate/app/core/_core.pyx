@@ -19,7 +19,12 @@
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster
 
-``runs.pxi`` has the parts of a workflow's run that each of its steps passes through.
+A step of a workflow meets these::
+
+    runs/loop            the code of the run has an event loop of its own
+    runs/replay          it calls a step, and later gets the outcome
+    runs/attempts        the first attempt starts as a call does; runs/turns starts the others
+    runs/journal         its outcome joins the head
 
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
@@ -33,7 +38,9 @@ loop, and only that loop's thread changes it. All times are seconds of ``time.mo
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.contextvars cimport PyContext_Copy, PyContext_Enter, PyContext_Exit, PyContextVar_Set, get_value
+from cpython.contextvars cimport (
+    PyContext_Copy, PyContext_CopyCurrent, PyContext_Enter, PyContext_Exit, PyContextVar_Set, get_value,
+)
 from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.object cimport PyObject, PyObject_Call, PyTypeObject
 from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT
@@ -50,8 +57,10 @@ from quorate._csrc cimport xxh3_64
 
 import asyncio
 import contextvars
+import hashlib
 import itertools
 import os
+import sys
 import time
 import types
 import typing
@@ -107,4 +116,9 @@ include "state/outbox.pxi"
 include "worker/tasks.pxi"
 include "worker/turns.pxi"
 include "worker/dispatching.pxi"
-include "runs.pxi"
+include "collector.pxi"
+include "runs/turns.pxi"
+include "runs/loop.pxi"
+include "runs/replay.pxi"
+include "runs/attempts.pxi"
+include "runs/journal.pxi"

@@ -13,7 +13,6 @@ import inspect
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from hashlib import blake2b
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -32,7 +31,7 @@ from typing import (
 
 import msgspec
 
-from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
+from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.call_id import CallId
 from quorate.app.model.functions import call_function
@@ -48,7 +47,7 @@ from quorate.app.values.tuples import ignoring_removed_fields, without_removed_f
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.mapping import models
 
-__all__ = ["Kind", "Method", "call", "cast", "digest_of_scalars", "get_mark", "read", "starts_run", "stream"]
+__all__ = ["Kind", "Method", "call", "cast", "get_mark", "read", "starts_run", "stream"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -178,11 +177,6 @@ def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
     return function
 
 
-def digest_of_scalars(arguments: Sequence[Any]) -> bytes:
-    """Return the digest of a step's arguments if they are scalars, and none has a default."""
-    return blake2b(msgspec.msgpack.encode([*enumerate(arguments)]), digest_size=8).digest() if arguments else b""
-
-
 def get_mark(function: object) -> Mark | None:
     """Return the mark of a method; None if other processes cannot call it."""
     mark: Mark | None = getattr(function, _MARK, None)
@@ -239,7 +233,7 @@ class Method(BaseMethod):
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise ConfigError(f"{self.shown} takes *{parameter.name}: name each parameter, because they are typed")
         self._names = [parameter.name for parameter in self._parameters]
-        self._defaults: Final = {one.name: one.default for one in self._parameters if one.default is not one.empty}
+        self._defaults = {one.name: one.default for one in self._parameters if one.default is not one.empty}
         self.keywords = [parameter.name for parameter in self._parameters if parameter.kind is parameter.KEYWORD_ONLY]
         self._types: dict[str, Any] = {}
         try:
@@ -383,13 +377,9 @@ class Method(BaseMethod):
         """Return a digest of arguments that can be encoded."""
         return self.codec.digest(self._bind(arguments, named))
 
-    def has_only_scalars(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bool:
-        """Return whether :func:`digest_of_scalars` gives the digest of a step's arguments."""
-        return not (self._defaults or named) and SCALARS.issuperset(map(type, arguments))
-
     def step_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
-        if self.has_only_scalars(arguments, named):  # fast path, same digest
+        if not (self._defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
             return digest_of_scalars(arguments)
         return self._step_digest(self._bind(arguments, named), models.is_generated)
 

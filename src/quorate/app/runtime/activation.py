@@ -10,7 +10,7 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import Any, Final, final
 
-from quorate.app.core._core import InThisTask, new_message
+from quorate.app.core._core import InThisTask, new_message, set_collected
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.model.extensions import CallInfo
@@ -78,6 +78,7 @@ class Activation(Mailbox):
 
     def begin(self, limit: asyncio.Semaphore, predecessor: asyncio.Future[None] | None) -> None:
         """Activate the instance when the previous one has ended. ``limit`` bounds how many start at a time."""
+        set_collected(self, False)
         cls = type(self.component)
         if predecessor is None and cls.__init__ is object.__init__ and cls.on_activate is Component.on_activate:
             self._needs_hook = True
@@ -140,10 +141,12 @@ class Activation(Mailbox):
         if self.ending is None:
             self._deactivate_for(self, "failed")
 
-    def end_if_idle(self) -> None:
-        """Deactivate the key now unless it is busy, because it is not expected to be used again."""
-        if self.ending is None and not self.is_busy:
-            self._deactivate_for(self, "idle")
+    def end_if_idle(self) -> bool:
+        """Deactivate the key now, because it is not expected to be used again. Returns False if it is busy."""
+        if self.ending is not None or self.is_busy:
+            return False
+        self._deactivate_for(self, "idle")
+        return True
 
     # Running
 
@@ -293,6 +296,7 @@ class Activation(Mailbox):
 
     def end(self, reason: str, deadline: float | None = None) -> asyncio.Future[None]:
         """Start no more invocations, and deactivate the instance when the running ones have ended."""
+        set_collected(self, True)
         self.is_open = False
         for timer in self._timers:
             timer.cancel()
@@ -337,6 +341,7 @@ class Activation(Mailbox):
         self.state.key.close()
 
     def _refuse_writes(self) -> None:
+        self.state.home = None  # leaves no cycle
         self.state.refusal = (
             self.moved()
             if self.owned.closing

@@ -144,9 +144,13 @@ class Tasks:
         if self.starter.has_factory():
             return self.start(coroutine)
         if (task := start_eagerly(self.starter, coroutine)) is not None:
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self.add(task)
         return task
+
+    def add(self, task: asyncio.Task[None]) -> None:
+        """Cancel a task when the worker stops."""
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def new_context(self) -> contextvars.Context:
         """Return the context variables of a new task."""

@@ -41,9 +41,9 @@ class Indexer:
         """The value of the last :meth:`check`, which is usually also the value of the next :meth:`update`."""
         self._checked_rows: dict[str, bytes] = {}
 
-    def check(self, schema: int, value: Value, shown: str) -> None:
-        """Raise InvalidArgument if a value cannot be indexed."""
-        rows, errors = self._evaluate(schema, value)
+    def check(self, schema: int, value: Value, shown: str, decoded: object = None) -> None:
+        """Raise InvalidArgument if a value cannot be indexed. ``decoded`` must be what its bytes read back as."""
+        rows, errors = self._evaluate(schema, value, decoded)
         if errors:
             name, error = next(iter(errors.items()))
             raise InvalidArgument(
@@ -81,13 +81,17 @@ class Indexer:
                 if row not in old:
                     changes.entries["index", row] = Entry("index", row, b"")
 
-    def _evaluate(self, schema: int, value: Value) -> tuple[dict[str, bytes], dict[str, BaseException]]:
+    def _evaluate(
+        self, schema: int, value: Value, decoded: object = None
+    ) -> tuple[dict[str, bytes], dict[str, BaseException]]:
         rows: dict[str, bytes] = {}
         errors: dict[str, BaseException] = {}
-        decoded_as = decoded = None
+        decoded_as = decoded.__class__
         for name, prefix, type, function in self._indexes:
             try:
-                if type is not decoded_as:  # decode the stored bytes, so that a write and a build agree
+                if (
+                    decoded is None or type is not decoded_as
+                ):  # decode the stored bytes, so that a write and a build agree
                     decoded, decoded_as = self._definition.decode_state(schema, value[0], type), type
                 term = function(decoded)
                 if term is not None:

@@ -9,24 +9,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core._core import MESSAGE_SECONDS
+from quorate.app.core._core import MESSAGE_SECONDS, BaseAttempt
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.wire import STEP, Call, Extra
-from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.limits.desk import Ticket
 from quorate.app.model.context import current
-from quorate.app.model.extensions import CallInfo
+from quorate.app.model.extensions import CallInfo, Finish
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, backoff
 from quorate.app.runtime.activation import Activation
@@ -34,8 +32,8 @@ from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.emitter import Emitter
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
-from quorate.app.workflows.program import STORED_BYTES_MAX, Program, StepContext
-from quorate.app.workflows.replay import Fault, Step, different_arguments, is_workflow
+from quorate.app.workflows.program import Program, StepContext
+from quorate.app.workflows.replay import Fault, different_arguments, is_workflow
 from quorate.app.workflows.stored import StoredRun
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unreachable
 
@@ -64,51 +62,19 @@ class Site(NamedTuple):
 
 
 @final
-class Attempt:
-    """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
+class Attempt(BaseAttempt):
+    """The next attempt at a step. ``core/runs/attempts.pxi`` runs a first one until it does not simply succeed."""
 
-    __slots__ = (
-        "_id",
-        "_instance",
-        "_interruptible",
-        "_is_abandoned",
-        "_is_late",
-        "_site",
-        "_trial",
-        "entry",
-        "fault",
-        "has_result",
-        "is_executing",
-        "is_inherited",
-        "is_stopped",
-        "key",
-        "step",
-        "task",
-        "tickets",
-    )  # fmt: skip
+    __slots__ = ()
 
-    task: asyncio.Task[None]
-
-    def __init__(self, site: Site, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool) -> None:
-        record = site.stored.record
-        self.key, self.step = step.key, step
-        self.is_inherited = is_inherited
-        self.entry = entry = entry or JournalEntry(step.kind, step.name, 0.0, generation=record.generation)
-        entry.started, entry.line, entry.digest, entry.until = site.engine.clock.now(), step.line, step.digest, None
-        entry.arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
-        entry.is_compensation, entry.shape = step.is_compensation, step.shape
-        self.fault: Fault | None = None
-        """Why the run has to be stuck."""
-        self.has_result = self.is_executing = self.is_stopped = self._is_late = False
-        self._is_abandoned = step.is_abandoned
-        """The flag of the step cannot serve, because unloading the run sets it too."""
-        self._id = f"{record.incarnation}-{_id_within_run(step.key, entry.generation)}"
-        self._site = site
-        self._instance = instance
-        self._interruptible: asyncio.Task[Any] | None = None
-        self._trial: Trial | None = None
-        self.tickets: Sequence[Ticket] = ()
-        """Its places in limits."""
+    entry: JournalEntry
+    fault: Fault | None
+    tickets: Sequence[Ticket]
+    _site: Site
+    _trial: Trial | None
+    _entry_class = JournalEntry
+    _context_class = StepContext
+    _id_within_run = staticmethod(_id_within_run)
 
     @property
     def can_outlast_move(self) -> bool:
@@ -138,7 +104,7 @@ class Attempt:
         """Make the attempt, and set ``has_result`` if ``entry`` has one. Raises if the run's own store fails."""
         step, entry = self.step, self.entry
         self._site.program.extensions.resume(step.headers)
-        if not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
+        if self._ending is not None or not (self.is_stopped or self._is_abandoned or entry.error or entry.value):
             self._interruptible = asyncio.current_task()
             try:
                 await (self._run_step() if step.kind == "step" else self._run_call())
@@ -274,32 +240,16 @@ class Attempt:
 
     async def _invoke(self) -> None:
         site, step = self._site, self.step
-        program, environment, method = site.program, site.engine.environment, step.method
-        context = StepContext(step.name, program, self._instance.id, self._id, self.entry.attempts + 1)
-        extensions = program.extensions
-        context.runtime, context.deadline = environment.runtime, time.monotonic() + step.policy.timeout
-        proceed = functools.partial(method.start, self._instance, method.decode_arguments(step.arguments))
-        if program.outputs:
-            emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
-            proceed = functools.partial(emitter.run, proceed)
-        token, finishes = current.set(context), []
-        current_headers.set(step.headers)
-        environment.deadlines.add(context.deadline, Attempt._time_out, self)
+        program, extensions, finishes = site.program, site.program.extensions, list[Finish]()
         failure: CallFailed | None = None
         decision: RetryAfter | GiveUp | None = None
-        self.is_executing = True
-        site.engine.step_failures[program].total += 1
-        for ticket in self.tickets:
-            ticket.start()
+        (context, result, raised), has_run = self._ending or (self._open(), None, None), self._ending is not None
+        self._ending = None
         try:
-            if extensions.middleware or extensions.observers:
-                call = CallInfo(
-                    "step", program.name, self._instance.id, step.name, MappingProxyType(step.headers or {})
-                )
-                finishes = extensions.observe(call)
-                result = await resolve(extensions.around(call, proceed))
-            else:
-                result = await proceed()
+            if raised is not None:
+                raise raised
+            if not has_run:
+                result = await self._start_code(context, finishes)
         except GeneratorExit:
             raise
         except (RetryAfter, GiveUp) as error:
@@ -313,11 +263,10 @@ class Attempt:
                 error = TimeoutError(f"it took longer than {step.policy.timeout:g} s")
             failure = extensions.exceptions.capture(error, where, has_caller=True)
         finally:
-            environment.deadlines.remove(self)
-            context.deadline = None
+            self._close(context)
             for finish in finishes:
                 finish(failure)
-        current.reset(token)
+        current.set(None)
         if context.mistake is not None:
             self._refuse(*context.mistake)
         elif failure is None:
@@ -332,6 +281,21 @@ class Attempt:
                 text = f"{step.name}: {failure.original.type}: {failure.original.text}"
                 site.engine.step_failures[program].add(shorten(text), site.engine.clock.now())
             self._fail(failure, step.policy.retry, is_last=decision is not None)
+
+    def _start_code(self, context: StepContext, finishes: list[Finish]) -> Awaitable[Any]:
+        site, step = self._site, self.step
+        program, extensions = site.program, site.program.extensions
+        proceed = functools.partial(step.method.start, self._instance, step.method.decode_arguments(step.arguments))
+        if program.outputs:
+            emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
+            proceed = functools.partial(emitter.run, proceed)
+        for ticket in self.tickets:
+            ticket.start()
+        if not (extensions.middleware or extensions.observers):
+            return proceed()  # type: ignore[no-any-return]
+        call = CallInfo("step", program.name, self._instance.id, step.name, MappingProxyType(step.headers or {}))
+        finishes += extensions.observe(call)
+        return resolve(extensions.around(call, proceed))
 
     def _time_out(self) -> None:
         site, self._is_late = self._site, True

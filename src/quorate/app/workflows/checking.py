@@ -30,8 +30,6 @@ __all__ = ["BATCH_RUNS", "Checker", "RunReader", "Verdict", "offline_runtime", "
 
 BATCH_RUNS: Final = 32
 """How many journals a check holds in memory."""
-PASS_OUTCOMES: Final = 200
-"""How many outcomes are replayed in one pass of the event loop."""
 READINGS_MAX: Final = 3
 
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
@@ -99,8 +97,8 @@ class Checker:
         self.replaying = journal.id
         try:
             # All of it counts as seen, so that q.logger is also silent behind the last outcome.
-            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize), 1):
-                if number % PASS_OUTCOMES == 0:
+            for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
+                if number:
                     await asyncio.sleep(0)
             is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug
         finally:

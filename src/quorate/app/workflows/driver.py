@@ -60,8 +60,6 @@ Work: TypeAlias = Coroutine[Any, Any, None] | Literal["wait"] | None
 
 TRANSACTION_SECONDS: Final = 120.0
 """The time limit of a transaction, which may have to read a whole journal."""
-PASS_OUTCOMES: Final = 200
-"""How many outcomes are replayed in one pass of the event loop."""
 LINGER_STEPS: Final = 32
 LINGER_SECONDS: Final = 10.0
 """A run with a longer journal stays loaded this long, so that frequent signals do not each cause a replay."""
@@ -432,13 +430,13 @@ class Driver:
                 entries = await self._read(reader)
                 self._reset()
                 fetched = None
-                for number, key in enumerate(self.replay.replay(entries[INPUT], entries, seen=seen), 1):
+                for number, key in enumerate(self.replay.replay(entries[INPUT], entries, seen=seen)):
                     if key in reader.left_out:
                         if fetched is not None:
                             fetched.value = b""
                         fetched = entries[key]
                         fetched.value = await reader.value(key)
-                    elif number % PASS_OUTCOMES == 0:
+                    elif number:
                         await asyncio.sleep(0)
         self._waits.restore(entries)
         is_inherited = record.epoch != self._activation.owned.epoch and not self._was_waiting
@@ -485,7 +483,7 @@ class Driver:
 
     def _add_attempt(self, changes: Changes) -> AnyAttempt:
         attempt = self._steps.finished.pop(0)
-        has_scalars = isinstance(attempt, Attempt) and attempt.step.has_scalars
+        has_scalars = isinstance(attempt, Attempt) and attempt.step.scalars is not None
         self._stored.add(changes, attempt.key, self._number(attempt.entry), has_scalars=has_scalars)
         return attempt
 

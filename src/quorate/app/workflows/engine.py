@@ -26,7 +26,7 @@ from quorate.app.workflows.failing import Failures
 from quorate.app.workflows.journal import AttemptToken
 from quorate.app.workflows.places import Parking
 from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import Budget
+from quorate.app.workflows.reading import ReadingBudget
 from quorate.app.workflows.replay import runtime_for_runs
 from quorate.app.workflows.retention import Retention
 
@@ -71,7 +71,7 @@ class Engine:
         self.runtime: Final = runtime_for_runs(host.environment.runtime)
         self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
-        self.budget: Final = Budget()
+        self.budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.busy: Final[dict[BusyRun, None]] = {}
         """The runs that have work to do now. A test waits for them."""

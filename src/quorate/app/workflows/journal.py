@@ -174,7 +174,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     @property
     def size(self) -> int:
         """At least the number of its stored bytes."""
-        failures = sum(len(failure.text) for failure in self.failures)
+        failures = sum(len(failure.text) for failure in self.failures) if self.failures else 0
         error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
         return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
 

@@ -1,20 +1,19 @@
 """The event loop of one run. It has no I/O and no clock, so its tasks depend only on the outcomes that they get.
 
 Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio work in it as they do anywhere.
+``core/runs/loop.pxi`` runs its callbacks.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import itertools
 import logging
 import sys
-from asyncio.tasks import _enter_task, _leave_task
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, final
 
+from quorate.app.core._core import BaseRunLoop
 from quorate.app.values.exceptions import members_of
 from quorate.errors import Canceled
 
@@ -62,7 +61,7 @@ class _Task(asyncio.Task[Any]):
 
 
 @final
-class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
+class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other methods raise NotImplementedError
     """Runs callbacks only inside :meth:`drain`. ``start_timer`` makes the timers, and ``refuse`` is told why the code
     cannot be replayed.
 
@@ -76,49 +75,10 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         start_timer: Callable[..., asyncio.TimerHandle],
         seed: int,
     ) -> None:
-        self.tasks: Final[dict[asyncio.Task[Any], None]] = {}
-        """The unfinished tasks, in the order of their creation."""
-        self.now = 0.0
-        self.failed: Final[list[asyncio.Task[Any]]] = []
-        """The tasks that have ended with an exception which nothing had asked for by then."""
-        self.watchers: Final[list[Watcher]] = []
-        self.is_draining = self.is_quiet = self.tracks_clean_up = False
-        self.refuse = refuse
+        super().__init__(outer, refuse, CALLBACKS_MAX)
         self._start_timer: Callable[..., asyncio.TimerHandle] | None = start_timer
-        self._outer_error: BaseException | None = None
-        self._interrupted: list[tuple[int, asyncio.Handle]] | None = None
-        """The callbacks of canceled futures that have yet to be sorted; see :meth:`get_task_factory`."""
-        self._outer = outer
         self._numbers = itertools.count(seed)
         """The hashes of tasks. They differ between runs, because asyncio keeps the tasks of all loops in one set."""
-        self._ready: deque[asyncio.Handle] = deque()
-
-    def drain(self) -> None:
-        """Run callbacks until all tasks wait."""
-        ready, outer, task = self._ready, self._outer, asyncio.current_task(self._outer)
-        if task is not None:  # since Python 3.14, a thread has one current task for all loops
-            _leave_task(outer, task)
-        asyncio._set_running_loop(self)
-        hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(None, self._close_generator)
-        self.is_draining, self._outer_error = True, sys.exc_info()[1]
-        try:
-            for _ in range(CALLBACKS_MAX):
-                if not ready:
-                    return
-                handle = ready.popleft()
-                try:
-                    if not handle.cancelled():
-                        handle._run()
-                except (SystemExit, KeyboardInterrupt) as error:
-                    self.refuse(f"a task of run() raised {error!r}")
-            self.refuse("run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead")
-        finally:
-            self.is_draining, self._outer_error = False, None
-            sys.set_asyncgen_hooks(*hooks)
-            asyncio._set_running_loop(outer)
-            if task is not None:
-                _enter_task(outer, task)
 
     def is_cleaning_up(self) -> bool:
         """Return whether the running code handles an exception, or is a task that such code made after a cancel."""
@@ -134,14 +94,6 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
         if self.is_draining and not self.is_quiet:
             self.create_task(generator.aclose())
-
-    def call_soon(self, callback: Any, *arguments: Any, context: contextvars.Context | None = None) -> asyncio.Handle:  # type: ignore[override]
-        """Add a callback to the next :meth:`drain`."""
-        if self.watchers or self._interrupted is not None:
-            return self._call_watched(callback, arguments, context)
-        handle = asyncio.Handle(callback, arguments, self, context)
-        self._ready.append(handle)
-        return handle
 
     def _call_watched(self, callback: Any, arguments: tuple[Any, ...], context: Any) -> asyncio.Handle:
         task = getattr(callback, "__self__", None)
@@ -195,10 +147,6 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         )
         return self.create_future()
 
-    def create_future(self) -> asyncio.Future[Any]:
-        """Return a future of this loop."""
-        return asyncio.Future(loop=self)
-
     def create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         """Start a task in this loop."""
         task: asyncio.Task[Any]
@@ -212,18 +160,9 @@ class RunLoop(asyncio.AbstractEventLoop):  # type: ignore[misc]  # the other met
         task.add_done_callback(self._remove_task)
         return task
 
-    def _remove_task(self, task: asyncio.Task[Any]) -> None:
-        del self.tasks[task]
-        if task._log_traceback and not self.is_quiet:
-            self.failed.append(task)
-
     def time(self) -> float:
         """Return the time of the last outcome."""
         return self.now
-
-    def get_debug(self) -> bool:
-        """Return False."""
-        return False
 
     def is_running(self) -> bool:
         """Return True."""

@@ -71,7 +71,7 @@ class OpenSteps:
         for key, entry in entries.items():
             if entry.runner is not None and key not in self.paused:
                 attempt = self.running[key] = RemoteAttempt(self.site.engine, key, entry, is_abandoned=cancel)
-                attempt.task = self.site.engine.environment.tasks.start(self._run(attempt, self.site))
+                attempt.task = self.site.engine.environment.tasks.start(self.follow(attempt, self.site))
         return bool(self.running)
 
     def pause(self, key: str, entry: JournalEntry) -> None:
@@ -123,20 +123,31 @@ class OpenSteps:
             self._find_due(replay, clock)
         if not self._due or self.site.engine.is_stopping:
             return
-        due, self._due = self._due, []
+        site, due, self._due = self.site, self._due, []
+        tasks, extensions = site.engine.environment.tasks, site.program.extensions
+        is_observed = extensions.middleware or extensions.observers or tasks.starter.has_factory()
         for key in due:
             step = replay.steps[key]
             is_limited = step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency)
+            if step.kind == "step" and not (
+                is_observed or is_limited or site.program.outputs or step.is_abandoned or step.method.uses_thread
+                or key in self.paused or key in self._inherited
+            ):  # fmt: skip
+                attempt = self.running[key] = Attempt(site, replay.instance, step, None, False)
+                attempt.start_first(tasks.starter, self)
+                if attempt.task is not None:
+                    tasks.add(attempt.task)
+                continue
             if (tickets := self._take_places(step) if is_limited else ()) is None:
                 continue
-            attempt = Attempt(self.site, replay.instance, step, self.paused.pop(key, None), key in self._inherited)
+            attempt = Attempt(site, replay.instance, step, self.paused.pop(key, None), key in self._inherited)
             attempt.tickets = tickets
             self._inherited.discard(key)
             kept = self._kept.pop(key, None)
             if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
                 attempt.entry.value = kept.value
             self.running[key] = attempt
-            if (task := self.site.engine.environment.tasks.start_eagerly(self._run(attempt, self.site))) is not None:
+            if (task := tasks.start_eagerly(self.follow(attempt, site))) is not None:
                 attempt.task = task
 
     def _take_places(self, step: Step) -> Sequence[Ticket] | None:
@@ -165,7 +176,8 @@ class OpenSteps:
         self.places = None
         return True
 
-    async def _run(self, attempt: AnyAttempt, site: Site) -> None:
+    async def follow(self, attempt: AnyAttempt, site: Site) -> None:
+        """Run an attempt, or the rest of it, and note its result."""
         error = None
         try:
             await attempt.run()

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple, final
 
 import msgspec
 
+from quorate.app.core._core import STORED_BYTES_MAX
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context
@@ -28,12 +29,9 @@ from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 
-__all__ = ["POLICY", "STORED_BYTES_MAX", "Program", "StepContext", "StepPolicy"]
+__all__ = ["POLICY", "Program", "StepContext", "StepPolicy"]
 
 POLICY: Final = "__quorate_step__"
-NEAR_FRAMES: Final = 4
-STORED_BYTES_MAX: Final = 2048
-"""The journal must keep arguments of up to this size, because they may have no shape."""
 _FRAMEWORK: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
 
 
@@ -53,16 +51,13 @@ class StepContext(Context):
 
     __slots__ = ("attempt", "emit", "mistake", "program", "run_id", "step_id")
 
+    program: Program
+    run_id: str
+    step_id: str
+    attempt: int
+    mistake: tuple[str, str] | None
     emit: Callable[[str, bytes], Coroutine[Any, Any, None]]
     """Adds an encoded item to an output. It is set only if the workflow has outputs."""
-
-    def __init__(self, name: str, program: Program, run_id: str, step_id: str, attempt: int) -> None:
-        super().__init__(name)
-        self.program = program
-        self.run_id = run_id
-        self.step_id = step_id
-        self.attempt = attempt
-        self.mistake: tuple[str, str] | None = None
 
 
 @final
@@ -90,7 +85,9 @@ class Program:
         self.step_limits: Final = {name: one.limit for one, name in self._policies.items() if one.limit is not None}
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK)}
-        self._methods: dict[Callable[..., Any], Method] = {}
+        self.methods: Final[dict[Callable[..., Any], Method]] = {}
+        self.lines: Final[dict[Any, Any]] = {}
+        """What a replay has found out about the steps, and about the places that call them."""
         self._starts: dict[str, Method] = {}
         """The ``start`` of each workflow that this one has started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
@@ -98,11 +95,11 @@ class Program:
 
     def method(self, policy: StepPolicy) -> Method:
         """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
-        method = self._methods.get(policy.function)
+        method = self.methods.get(policy.function)
         if method is None:
             # The fallback is for steps called via super().
             name = self._policies.get(policy, policy.function.__qualname__)
-            method = self._methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
+            method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
         return method
 
     def check_types(self) -> None:
@@ -138,10 +135,11 @@ class Program:
     def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
         """Decode an input, a result or a signal. Raises InvalidArgument."""
         decode = self.extensions.codec.decoder_for(type).decode
-        with contextlib.suppress(msgspec.DecodeError):  # fast path
-            return decode(data)
         try:
-            return ignoring_removed_fields(decode, type)(data)
+            try:
+                return decode(data)  # fast path
+            except msgspec.DecodeError:
+                return ignoring_removed_fields(decode, type)(data)
         except msgspec.DecodeError as error:
             raise self._misfit(type, role, error) from None
 
@@ -202,16 +200,18 @@ class Program:
 
     # Lines
 
-    def line_at(self, innermost: FrameType) -> str:
-        """Return the line of the user's code that has led to a frame."""
+    def is_own(self, frame: FrameType) -> bool:
+        """Return whether a frame belongs to the workflow's own modules."""
+        return frame.f_globals.get("__name__") in self._modules
+
+    def line_at(self, innermost: FrameType, outermost: FrameType | None = None) -> str:
+        """Return the line of the user's code that has led to a frame. The search ends before ``outermost``."""
         frame: FrameType | None = innermost
-        for _ in range(NEAR_FRAMES):  # fast path: the workflow itself calls nearly every step
-            if frame is None:
-                break
+        while frame is not None and frame is not outermost:  # fast path
             if frame.f_globals.get("__name__") in self._modules:
                 return f"{_file_name(frame.f_code.co_filename)}:{frame.f_lineno}"
             frame = frame.f_back
-        return self.line_in(traceback.walk_stack(innermost))
+        return self.line_in(itertools.takewhile(lambda pair: pair[0] is not outermost, traceback.walk_stack(innermost)))
 
     def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
         """Return the innermost line of the workflow's own modules, or else of any code that is not Quorate's."""
@@ -220,8 +220,6 @@ class Program:
             module = frame.f_globals.get("__name__", "")
             if module in self._modules:
                 return f"{_file_name(frame.f_code.co_filename)}:{number}"
-            if module == "quorate.app.workflows.loop" and frame.f_code.co_name == "drain":  # the rest is the worker
-                break
             if not (line or module.startswith(_FRAMEWORK)):
                 line = f"{_file_name(frame.f_code.co_filename)}:{number}"
         return line

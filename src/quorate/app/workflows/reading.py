@@ -12,7 +12,7 @@ from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows import short_journal
 from quorate.app.workflows.journal import JournalEntry, RunRecord
 
-__all__ = ["JOURNAL", "Budget", "JournalReader", "has_rows"]
+__all__ = ["JOURNAL", "JournalReader", "ReadingBudget", "has_rows"]
 
 Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
 
@@ -34,7 +34,7 @@ def has_rows(head: Head, record: RunRecord) -> bool:
 
 
 @final
-class Budget:
+class ReadingBudget:
     """The bytes that readers may still keep."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Budget:
 class JournalReader:
     """The committed journal of one run. Call :meth:`close` if it has a budget."""
 
-    def __init__(self, scan: Scan, head: Head, record: RunRecord, budget: Budget | None = None) -> None:
+    def __init__(self, scan: Scan, head: Head, record: RunRecord, budget: ReadingBudget | None = None) -> None:
         self.left_out: Final[set[str]] = set()
         """The outcomes whose values were over the budget. :meth:`value` reads them again."""
         self._scan = scan
@@ -80,7 +80,7 @@ class JournalReader:
                 self._keep_within(self._budget, page)
         return entries
 
-    def _keep_within(self, budget: Budget, page: dict[str, JournalEntry]) -> None:
+    def _keep_within(self, budget: ReadingBudget, page: dict[str, JournalEntry]) -> None:
         for name, entry in page.items():
             if (size := len(entry.value)) <= LARGE_BYTES or not entry.position or entry.kind == "cancel":
                 continue

@@ -26,7 +26,7 @@ from typing import Any, Final, NoReturn, final
 import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
-from quorate.app.core._core import target_of
+from quorate.app.core._core import BaseReplay, target_of
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
@@ -36,7 +36,7 @@ from quorate.app.workflows.cancellation import Cancellation, cancel_awaits
 from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, StartOptions, shorten
 from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.patches import PATCHES_MAX, Patches
-from quorate.app.workflows.program import POLICY, Program, StepPolicy
+from quorate.app.workflows.program import POLICY, Program
 from quorate.app.workflows.steps import (
     WAITS,
     Ending,
@@ -53,6 +53,8 @@ from quorate.errors import CallFailed, QuorateError, RequestTimeout, WaitTimeout
 
 __all__ = ["Ending", "Fault", "Replay", "RunContext", "Step", "different_arguments", "is_workflow", "runtime_for_runs"]
 
+PASS_OUTCOMES: Final = 200
+"""How many outcomes are replayed in one pass of the event loop."""
 UNLOAD_ROUNDS: Final = 100
 """How often the tasks of a run are canceled. Each ``finally`` block that awaits a step takes one round."""
 _WAITS_AFTER_END: Final = "a task waits again after run() has ended: let it end when it is canceled"
@@ -110,29 +112,31 @@ def runtime_for_runs(runtime: Runtime) -> Runtime:
 
 
 @final
-class Replay:
+class Replay(BaseReplay):
     """One execution of ``run``, from its beginning. It has a ``fault``, has an ``ending``, or waits.
 
     ``steps`` and ``waits`` have no outcome yet. ``changed`` has the keys of new and of abandoned steps.
+    ``core/runs/replay.pxi`` begins a step and delivers its result, unless something is unusual.
     """
+
+    program: Program
+    loop: RunLoop
+    fault: Fault | None
+    ending: Ending | None
+    _patches: Patches
+    _timers: Timers | None
+    _cancellation: Cancellation | None
+    _settled: asyncio.Future[None] | None
 
     def __init__(
         self, program: Program, id: str, record: RunRecord, runtime: Runtime, resources: Mapping[str, object]
     ) -> None:
-        self.program: Final = program
         self.id: Final = id
         seed = int(record.incarnation[:12], 16)
-        self.loop: Final = RunLoop(runtime.loop, self.refuse, self._start_timer, seed)  # type: ignore[abstract]
-        self.steps: Final[dict[str, Step]] = {}
-        self.waits: Final[dict[str, Step]] = {}
-        self.changed: list[str] = []
-        self.new_waits: list[Step] = []
-        self.is_ending = self.is_canceled = self.is_unloaded = False
-        self.position = 0
-        self._patches: Final = Patches(self.loop, record)
+        loop = RunLoop(runtime.loop, self.refuse, self._start_timer, seed)  # type: ignore[abstract]
+        super().__init__(program, loop, Patches(loop, record), STEPS_MAX)
+        self.is_ending = False
         self.patches: Final = self._patches.answers
-        self.fault: Fault | None = None
-        self.ending: Ending | None = None
         self.warning: Fault | None = None
         """A mistake that does no harm to the run."""
         self.held: list[Callable[[], object]] | None = None
@@ -148,18 +152,13 @@ class Replay:
         """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
         self._seen = -1
         """The last position behind which the code has certainly run before."""
-        self._timers: Timers | None = None
-        self._cancellation: Cancellation | None = None
         self._bug: Fault | None = None
         """The exception of ``run``, unless the journal has more than the code has used."""
         self._has_ended_tasks = False
-        self._counts: dict[str, int] = {}
-        self._begun = 0
         self._compensations: list[Step] = []
         self._children: dict[str, str] = {}
         self._restart: bytes | None = None
         self._unloaded_tasks: list[asyncio.Task[Any]] = []
-        self._settled: asyncio.Future[None] | None = None
         self._context = context = RunContext("run")
         context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
 
@@ -202,7 +201,8 @@ class Replay:
     def _start_main(self, coroutine: Coroutine[Any, Any, None]) -> None:
         def start(numbers: decimal.Context) -> None:
             current.set(self._context)
-            current_headers.set(self._record.headers)
+            if self._record.headers is not None:
+                current_headers.set(self._record.headers)
             decimal.setcontext(numbers)
             self.program.extensions.resume(self._record.headers)
             self._main = self.loop.create_task(coroutine)
@@ -210,40 +210,38 @@ class Replay:
         contextvars.Context().run(start, decimal.getcontext().copy())
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
-        """Start the run, and deliver the stored outcomes. Yields the key of each first, so that the caller can wait.
+        """Start the run, and deliver the stored outcomes. Yields the next key now and then, and whenever its
+        entry has no value, so that the caller can do other work or read the value.
 
         The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
         """
-        outcomes = sorted((item for item in entries.items() if item[1].position), key=lambda item: item[1].position)
+        outcomes = sorted([item for item in entries.items() if item[1].position], key=lambda item: item[1].position)
         self._stored = outcomes[-1][1].position if outcomes else 0
-        self._last_commit = max((entry.position for _, entry in outcomes if not entry.shares_commit), default=0)
+        self._last_commit = next((entry.position for _, entry in reversed(outcomes) if not entry.shares_commit), 0)
         self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
         self.begin(input)
         # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
-        for key, entry in outcomes:
+        done = 0
+        while done < len(outcomes):
+            key, entry = outcomes[done]
             is_unseen = entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)
             if self.fault is not None and not (self.can_cancel_bug and is_unseen):
                 self._bug = None
                 return
             yield key
-            self.deliver(key, entry)
-        for key, entry in entries.items():
-            if entry.kind == "call" and not entry.position:  # it may have taken effect, so it has to be settled
+            done = self._deliver_many(outcomes, done, PASS_OUTCOMES)
+        for key, entry in [item for item in entries.items() if not item[1].position]:
+            if entry.kind == "call":  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
-            elif entry.kind == "step" and not entry.position and key not in self.steps:
+            elif entry.kind == "step" and key not in self.steps:
                 self._bug = None  # other code has come further, and may have added a compensation
         if self._record.ended is None and (reason := self._patches.find_skipped(entries)):
             self._bug = None
             self.refuse(reason, self._waiting_line())
 
-    def deliver(self, key: str, entry: JournalEntry) -> None:
-        """Deliver an outcome, and run the code until it waits again.
-
-        After a bug, outcomes must still be delivered. They only close their steps.
-        """
-        if self.fault is None or entry.kind == "cancel":
-            self.position, self.loop.now = entry.position, max(self.loop.now, entry.resumed or entry.ended or 0.0)
+    def _deliver_any(self, key: str, entry: JournalEntry) -> bool:
+        """Return whether the code may run on. After a bug, outcomes only close their steps."""
         if entry.kind == "cancel":
             self._cancel(entry)
         elif entry.shares_commit and entry.kind in WAITS and key not in self.waits:
@@ -251,20 +249,20 @@ class Replay:
         elif (step := self._match(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
             if self.fault is not None:
-                return
+                return False
             if self._timers is not None and self._timers.fire(key):
-                self._count(step)
+                self._begun += 1
+                self._check_count(step)
                 self._patches.close(key)
             elif not step.is_abandoned:
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
                 self._settled.set_result(None)
                 self._settled = None
-        self._drain()
+        return True
 
-    def _drain(self) -> None:
+    def _check_tasks(self) -> None:
         loop = self.loop
-        loop.drain()
         while self._cancellation is not None and self._cancellation.end_clean_up():
             loop.drain()
         if loop.failed:
@@ -297,10 +295,7 @@ class Replay:
 
     def _resolve(self, step: Step, entry: JournalEntry) -> None:
         if entry.error is None:
-            try:
-                step.future.set_result(step.decode(entry.value))
-            except QuorateError as problem:
-                self.refuse(f"the stored outcome of {step.name} cannot be read: {problem}", step.line)
+            self._set_result(step, entry.value)
             return
         error = entry.error.restore(self.program.extensions.exceptions)
         if type(error) is CallFailed:
@@ -309,6 +304,9 @@ class Replay:
             step.future.set_exception(_ResultTimeout(str(error)))
         else:
             step.future.set_exception(error)
+
+    def _refuse_outcome(self, step: Step, problem: QuorateError) -> None:
+        self.refuse(f"the stored outcome of {step.name} cannot be read: {problem}", step.line)
 
     def _cancel(self, entry: JournalEntry) -> None:
         text = f"{self.program.name} {self.id!r} was canceled"
@@ -440,7 +438,7 @@ class Replay:
 
     def line(self) -> str:
         """Return the line of the user's code that is running."""
-        return self.program.line_at(sys._getframe(2))
+        return self.program.line_at(sys._getframe(), self.loop.outer_frame)
 
     def refuse(self, reason: str, line: str = "") -> None:
         """Make the run stuck. From now on no step begins."""
@@ -480,12 +478,6 @@ class Replay:
             self.refuse(str(error), step.line)
         return step
 
-    def _prepare_step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Step:
-        method = self.program.method(policy)
-        step = self._prepare("step", method.name, method, arguments, named)
-        step.policy, step.has_scalars = policy, method.has_only_scalars(arguments, named)
-        return step
-
     def _prepare_call(self, reference: Reference, method: Method, arguments: Any, named: Any) -> Step:
         name = f"{reference!r}.{method.name}"
         if reason := why_not_a_step(self.program, reference, method):
@@ -493,16 +485,6 @@ class Replay:
         step = self._prepare("read" if method.is_read else "call", name, method, arguments, named)
         step.reference, step.target = reference, f"{method.path}@{address_of(reference)}"
         return step
-
-    def _number(self, step: Step) -> Step:
-        """Give a step its key when it is created: ``as_completed`` starts coroutines in the order of a set."""
-        number = self._counts[step.target] = self._counts.get(step.target, 0) + 1
-        step.key = f"{step.target}#{number}"
-        return step
-
-    def step(self, policy: StepPolicy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine for a call of a ``@step``."""
-        return self._await(self._number(self._prepare_step(policy, arguments, named)))
 
     def call(
         self, reference: Reference, method: Method, arguments: Any, named: Any, options: StartOptions | None = None
@@ -519,7 +501,9 @@ class Replay:
         if self._record.group or self._record.priority:
             options = (options or StartOptions()).for_child_of(self._record.group, self._record.priority)
         parent = Parent(self.program.name, self.id.encode(), self._record.incarnation, step.key, options)
-        if await self._await(step, parent) is not False:  # None: the child has been erased since
+        step.method = step.reference.definition.methods["follow"]
+        step.arguments = msgspec.msgpack.encode((parent, step.arguments))
+        if await self._await(step) is not False:  # None: the child has been erased since
             self._children[f"{step.method.component}@{address_of(step.reference)}"] = step.key
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
@@ -575,39 +559,30 @@ class Replay:
                 self._patches.begin(step)
         return handle
 
-    def _count(self, step: Step) -> None:
-        self._begun += 1
+    def _check_count(self, step: Step) -> None:
         if self._begun > STEPS_MAX and not step.is_compensation:
             self.refuse(f"a run has at most {STEPS_MAX:,} steps: call self.restart() before that", step.line)
 
-    async def _await(self, step: Step, parent: Parent | None = None) -> Any:
-        step.future = self.loop.create_future()
-        self._count(step)
+    async def _await(self, step: Step) -> Any:
+        try:
+            return await self._begin(step)
+        except asyncio.CancelledError:
+            self._abandon(step)
+            raise
+
+    def _may_begin(self, step: Step) -> bool:
+        self._check_count(step)
         if not self.loop.is_draining:
             self.refuse(f"{step.name} is awaited outside of run(): await it there", step.line)
         if self.fault is not None or self.is_unloaded:
             if self.fault is None and asyncio.current_task() in self._unloaded_tasks and not self.loop.is_cleaning_up():
                 self._warn_of_swallowing(step.line)
-            return await step.future
-        step.since, step.position = self.loop.now, self.position
+            return False
         if self.is_canceled:
             self._begin_after_cancel(step)
         if self._patches.is_watching:
             self._patches.begin(step)
-        if parent is not None:
-            step.method = step.reference.definition.methods["follow"]
-            step.arguments = msgspec.msgpack.encode((parent, step.arguments))
-        if step.kind in WAITS:
-            self.waits[step.key] = step
-            self.new_waits.append(step)
-        else:
-            self.steps[step.key] = step
-            self.changed.append(step.key)
-        try:
-            return await step.future
-        except asyncio.CancelledError:
-            self._abandon(step)
-            raise
+        return True
 
     def _begin_after_cancel(self, step: Step) -> None:
         is_cleaning_up = self.loop.is_cleaning_up()

@@ -7,6 +7,7 @@ Each is a MessagePack array that begins with its name. The usual ones have a sho
     [key, entry]                         any other outcome
 
 A line is a number if it is in the same file as the previous one. A digest is left out if the arguments give it.
+``core/runs/journal.pxi`` writes the short form of a step.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.app.model.methods import digest_of_scalars
+from quorate.app.core._core import digest_of_scalars
 from quorate.app.workflows.journal import END, INPUT, JournalEntry, RunRecord
 
-__all__ = ["BYTES_MAX", "ENTRY_BYTES_MAX", "is_plain_step", "pack", "pack_step", "unpack"]
+__all__ = ["BYTES_MAX", "ENTRY_BYTES_MAX", "pack", "unpack"]
 
 BYTES_MAX: Final = 2048
 """Each commit writes all of them again, so later entries get rows."""
@@ -36,24 +37,6 @@ def pack(name: str, entry: JournalEntry, record: RunRecord) -> msgspec.Raw:
         return msgspec.Raw(_encode((name, entry)))
     is_in_record = entry.started == (record.started if name == INPUT else record.ended)
     return msgspec.Raw(_encode((name, None if is_in_record else entry.started, entry.value)))
-
-
-def is_plain_step(key: str, entry: JournalEntry) -> bool:
-    """Return whether :func:`pack_step` keeps all of an entry."""
-    return bool(entry.arguments) and entry == JournalEntry(
-        "step", key.rpartition("#")[0], entry.started, entry.line, entry.digest, entry.arguments, False, entry.position,
-        False, entry.ended, entry.value, None, 1,
-    )  # fmt: skip
-
-
-def pack_step(key: str, entry: JournalEntry, last_line: str, *, has_scalars: bool) -> msgspec.Raw:
-    """Return the short form of a step. ``last_line`` is that of the previous one, or empty."""
-    assert entry.ended is not None, "the step has succeeded"
-    file, _, number = entry.line.rpartition(":")
-    line = int(number) if file and last_line.rpartition(":")[0] == file else entry.line
-    microseconds = max(int((entry.ended - entry.started) * 1e6), 0)
-    fields = (key, entry.position, entry.ended, microseconds, line, entry.arguments, entry.value)
-    return msgspec.Raw(_encode(fields if has_scalars else (*fields, entry.digest)))
 
 
 def unpack(items: Sequence[msgspec.Raw], record: RunRecord) -> dict[str, JournalEntry]:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, final
+from typing import Final, NamedTuple
 
 from quorate.app.calling.reference import Reference
+from quorate.app.core._core import Step
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.slots import place_of
-from quorate.app.core.variables import current_headers
 from quorate.app.model.methods import Method
-from quorate.app.workflows.journal import Error, JournalEntry, Kind
-from quorate.app.workflows.program import Program, StepPolicy
+from quorate.app.workflows.journal import Error, JournalEntry
+from quorate.app.workflows.program import Program
 
 __all__ = [
     "WAITS", "Ending", "Fault", "Step", "address_of", "different_arguments", "different_step",
@@ -43,37 +41,6 @@ class Ending(NamedTuple):
     def size(self) -> int:
         """The bytes of its value or of its declared error."""
         return len(self.value) + len(self.error.declared if self.error else b"")
-
-
-@final
-class Step:
-    """Something that the code awaits. ``key`` identifies it in the journal."""
-
-    __slots__ = (
-        "arguments", "decode", "digest", "future", "has_scalars", "headers", "is_abandoned", "is_compensation", "key",
-        "kind", "line", "method", "name", "policy", "position", "reference", "shape", "since", "source", "target",
-        "until",
-    )  # fmt: skip
-
-    since: float
-    position: int
-    """How many outcomes the code had seen when it began the step."""
-    future: asyncio.Future[Any]
-    method: Method
-    policy: StepPolicy
-    reference: Reference
-
-    def __init__(self, kind: Kind, name: str, line: str, decode: Callable[[bytes], Any]) -> None:
-        self.kind = kind
-        self.name = self.target = name
-        self.line = line
-        self.decode = decode
-        self.arguments = self.digest = self.shape = b""
-        self.headers = current_headers.get()
-        self.key = self.source = ""
-        """``source`` is the signal, or the step that has asked a child for its outcome."""
-        self.until: float | None = None
-        self.is_abandoned = self.is_compensation = self.has_scalars = False
 
 
 def is_workflow(reference: Reference) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.core._core import BaseIncomingMessage, Batch, Changes, TooLarge
+from quorate.app.core._core import BaseIncomingMessage, Batch, Changes, TooLarge, pack_step
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
@@ -20,7 +20,7 @@ from quorate.app.workflows import short_journal
 from quorate.app.workflows.journal import END, INPUT, SCHEMA, VERSION, Error, JournalEntry, Parent, Repair, RunRecord
 from quorate.app.workflows.output_log import OutputLog
 from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import JOURNAL, Budget, JournalReader, has_rows
+from quorate.app.workflows.reading import JOURNAL, JournalReader, ReadingBudget, has_rows
 from quorate.errors import Overloaded, QuorateError, Unsupported
 from quorate.limits import VALUE_BYTES_MAX
 
@@ -123,11 +123,17 @@ class StoredRun:
         await self.state.save(changes)
         self.record = record
 
+    def _add_record(self, changes: Changes, record: RunRecord) -> None:
+        key, value = self.state.key, (msgspec.Raw(_encode(record)),)
+        changes.fields["schema"], changes.fields["value"] = SCHEMA, value
+        if key.slot.indexer is not None:  # so that the commit need not decode it
+            key.slot.indexer.check(SCHEMA, value, key.shown, record)
+
     def _change(self, changes: Changes, fields: dict[str, Any]) -> RunRecord:
         if _leaves_result_row():
             fields["has_results"] = True
         old, new = self.record, msgspec.structs.replace(self.record, **fields)
-        changes.fields["schema"], changes.fields["value"] = SCHEMA, (msgspec.Raw(_encode(new)),)
+        self._add_record(changes, new)
         if new.version == 1:
             if _needs_owner(new) != _needs_owner(old):
                 changes.add(_reminder(RUNNING, self._clock.now() if _needs_owner(new) else None))
@@ -144,7 +150,7 @@ class StoredRun:
 
     # The journal
 
-    async def reader(self, budget: Budget | None = None) -> JournalReader:
+    async def reader(self, budget: ReadingBudget | None = None) -> JournalReader:
         """Return a reader of the journal, once the commits that are under way have ended."""
         key = self.state.key
         if key.queue:
@@ -209,14 +215,11 @@ class StoredRun:
             and len(entry.value) <= short_journal.ENTRY_BYTES_MAX
         ):
             items = changes.fields.get("journal", head.journal)
-            is_plain = short_journal.is_plain_step(name, entry)
-            if is_plain:
-                item = short_journal.pack_step(name, entry, self._last_line, has_scalars=has_scalars)
-            else:
-                item = short_journal.pack(name, entry, self.record)
+            short = pack_step(name, entry, self._last_line, has_scalars) if entry.attempts else None
+            item = short_journal.pack(name, entry, self.record) if short is None else short
             if len(item) + (0 if name == END else sum(map(len, items))) <= short_journal.BYTES_MAX:
                 changes.fields["journal"] = (*items, item)
-                self._last_line = entry.line if is_plain else self._last_line
+                self._last_line = self._last_line if short is None else entry.line
                 return
         self._add_row(changes, name, _encode(entry))
 
@@ -243,7 +246,7 @@ class StoredRun:
             epoch=self.state.key.slot.epoch, headers=headers, known_patches=self._program.patches, shape=shape,
             has_results=_leaves_result_row(),
         )  # fmt: skip
-        changes.fields["schema"], changes.fields["value"] = SCHEMA, (msgspec.Raw(_encode(record)),)
+        self._add_record(changes, record)
         changes.add(Row("reminder", TIMER, b"", NEXT_OWNER) if is_finalized else _reminder(RUNNING, now))
         self.add(changes, INPUT, entry := JournalEntry("input", INPUT, now, value=input))
         self.exists = True

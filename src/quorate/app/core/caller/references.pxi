@@ -51,10 +51,11 @@ cdef class BaseMethod:
     cdef public str kind, path
     cdef public object component, name, shown, timeout, retention, retry, function, signature
     cdef public list keywords, _names
+    cdef public dict _defaults
     cdef public bint is_read, is_cast, is_stream, is_exactly_once, _has_records
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
 
-    decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract
+    start = decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract
 
     cpdef bytes encode_arguments(self, tuple arguments, dict named):
         """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""

@@ -1,0 +1,124 @@
+# The part of a run's event loop that each outcome passes through. workflows/loop.py has the rest.
+
+cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
+cdef object GET_HOOKS = sys.get_asyncgen_hooks, SET_HOOKS = sys.set_asyncgen_hooks
+cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
+
+KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
+
+
+@cython.final
+cdef class Callback:
+    """Takes the place of an ``asyncio.Handle``."""
+
+    cdef object function, variables
+    cdef tuple arguments
+
+    def cancel(self):
+        """See ``asyncio.Handle``."""
+        self.function = self.arguments = None
+
+    def cancelled(self):
+        """See ``asyncio.Handle``."""
+        return self.function is None
+
+
+cdef class BaseRunLoop:
+    """Runs callbacks only inside :meth:`drain`."""
+
+    cdef readonly dict tasks  # the unfinished ones, in the order of their creation
+    cdef readonly list failed  # the tasks that have ended with an exception which nothing had asked for by then
+    cdef readonly list watchers
+    cdef readonly object outer_frame  # while the code runs: the innermost frame of the worker
+    cdef public double now
+    cdef public bint is_draining, is_quiet, tracks_clean_up
+    cdef public object refuse
+    cdef public list _interrupted  # the callbacks of canceled futures that have yet to be sorted, or None
+    cdef readonly object _ready, _outer_error
+    cdef object outer, outer_task, outer_hooks
+    cdef Py_ssize_t callbacks_max
+
+    _call_watched = _close_generator = call_exception_handler = abstract
+
+    def __init__(self, outer, refuse, Py_ssize_t callbacks_max):
+        self.outer, self.refuse, self.callbacks_max = outer, refuse, callbacks_max
+        self.tasks, self.failed, self.watchers, self._ready = {}, [], [], deque()
+
+    cdef enter(self):
+        """Take the place of the worker's loop."""
+        self.outer_task, self.outer_hooks = CURRENT_TASK(self.outer), GET_HOOKS()
+        self.outer_frame, self._outer_error = GET_FRAME(), (<tuple>GET_ERROR())[1]
+        if self.outer_task is not None:  # since Python 3.14, a thread has one current task for all loops
+            LEAVE_TASK(self.outer, self.outer_task)
+        SET_RUNNING_LOOP(self)
+        SET_HOOKS(None, self._close_generator)
+
+    cdef leave(self):
+        task, hooks = self.outer_task, self.outer_hooks
+        self.outer_task = self.outer_hooks = self.outer_frame = self._outer_error = None
+        SET_HOOKS(*hooks)
+        SET_RUNNING_LOOP(self.outer)
+        if task is not None:
+            ENTER_TASK(self.outer, task)
+
+    cpdef drain(self):
+        """Run callbacks until all tasks wait."""
+        cdef bint is_entered = self.outer_frame is not None
+        ready = self._ready
+        if not is_entered:
+            self.enter()
+        self.is_draining = True
+        try:
+            for _ in range(self.callbacks_max):
+                if not ready:
+                    return
+                handle = ready.popleft()
+                try:
+                    if type(handle) is Callback:
+                        self.run(<Callback>handle)
+                    elif not handle.cancelled():
+                        handle._run()
+                except (SystemExit, KeyboardInterrupt) as error:
+                    self.refuse(f"a task of run() raised {error!r}")
+            self.refuse(KEEPS_YIELDING)
+        finally:
+            self.is_draining = False
+            if not is_entered:
+                self.leave()
+
+    cdef run(self, Callback callback):
+        function = callback.function
+        if function is None:
+            return
+        PyContext_Enter(callback.variables)
+        try:
+            function(*callback.arguments)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:
+            self.call_exception_handler({"message": f"the callback {function!r} has raised", "exception": error})
+        finally:
+            PyContext_Exit(callback.variables)
+
+    def call_soon(self, callback, *arguments, context=None):
+        """Add a callback to the next :meth:`drain`."""
+        if self.watchers or self._interrupted is not None:
+            return self._call_watched(callback, arguments, context)
+        cdef Callback handle = Callback.__new__(Callback)
+        handle.function, handle.arguments = callback, arguments
+        handle.variables = PyContext_CopyCurrent() if context is None else context
+        self._ready.append(handle)
+        return handle
+
+    cpdef create_future(self):
+        """Return a future of this loop."""
+        return FUTURE(loop=self)
+
+    def get_debug(self):
+        """Return False."""
+        return False
+
+    def _remove_task(self, task):
+        del self.tasks[task]
+        if task._log_traceback and not self.is_quiet:
+            self.failed.append(task)

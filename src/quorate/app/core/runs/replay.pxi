@@ -1,0 +1,180 @@
+# From the call of a step in run() to the delivery of its outcome. workflows/replay.py has all that is unusual.
+
+cdef object BLAKE2B = hashlib.blake2b
+
+
+cpdef bytes digest_of_scalars(arguments):
+    """Return the digest of a step's arguments if they are scalars, and none has a default."""
+    return BLAKE2B(ENCODE(list(enumerate(arguments))), digest_size=8).digest() if arguments else b""
+
+
+cdef bint are_scalars(tuple arguments) except -1:
+    for value in arguments:
+        if value is not None and type(value) not in PLAIN_TYPES:
+            return False
+    return True
+
+
+@cython.final
+cdef class Step:
+    """Something that the code of a run awaits. ``key`` identifies it in the journal."""
+
+    cdef public str kind, name, target, line, key
+    cdef public str source  # the signal, or the step that has asked a child for its outcome
+    cdef public bytes arguments, shape
+    cdef public object decode, headers, future, method, policy, reference, until
+    cdef public double since
+    cdef public int64_t position  # how many outcomes the code had seen when it began the step
+    cdef public bint is_abandoned, is_compensation
+    cdef readonly tuple scalars  # its arguments, if ``digest_of_scalars`` gives their digest
+    cdef bytes known_digest
+
+    def __init__(self, str kind, str name, str line, decode):
+        self.describe(kind, name, line, decode)
+
+    cdef describe(self, str kind, str name, str line, object decode):
+        self.kind, self.name, self.target, self.line, self.decode = kind, name, name, line, decode
+        self.arguments = self.shape = self.known_digest = b""
+        self.key = self.source = ""
+        self.headers = get_value(HEADERS)
+
+    @property
+    def digest(self):
+        """The digest of the arguments. A replay compares scalars themselves, so theirs is made only on demand."""
+        if self.known_digest is None:
+            self.known_digest = digest_of_scalars(self.scalars)
+        return self.known_digest
+
+    @digest.setter
+    def digest(self, bytes digest not None):
+        self.known_digest = digest
+
+
+cdef class BaseReplay:
+    """The steps of one execution of ``run``."""
+
+    cdef readonly object program
+    cdef readonly BaseRunLoop loop
+    cdef readonly dict steps, waits  # those without an outcome
+    cdef public list changed  # the keys of new and of abandoned steps
+    cdef public list new_waits
+    cdef public int64_t position
+    cdef public bint is_canceled, is_unloaded
+    cdef public object fault, ending
+    cdef public object _patches, _timers, _cancellation, _settled
+    cdef public int64_t _begun
+    cdef readonly dict _counts
+    cdef dict methods, lines
+    cdef int64_t steps_max
+
+    line = _prepare = _await = _may_begin = _deliver_any = _refuse_outcome = _check_tasks = abstract
+
+    def __init__(self, program, BaseRunLoop loop not None, patches, int64_t steps_max):
+        self.program, self.loop, self._patches, self.steps_max = program, loop, patches, steps_max
+        self.methods, self.lines = program.methods, program.lines
+        self.steps, self.waits, self._counts, self.changed, self.new_waits = {}, {}, {}, [], []
+
+    # For the code
+
+    def step(self, policy, tuple arguments not None, dict named not None):
+        """Return the coroutine for a call of a ``@step``."""
+        return self._await(BaseReplay._number(self, BaseReplay._prepare_step(self, policy, arguments, named)))
+
+    cpdef Step _prepare_step(self, policy, tuple arguments, dict named):
+        cdef BaseMethod method = self.methods.get(policy.function) or self.program.method(policy)
+        cdef Step step = None
+        if not (named or method._defaults) and are_scalars(arguments):
+            step = Step.__new__(Step)
+            step.describe("step", method.name, self.find_line(), method.decode_result)
+            step.method, step.scalars, step.known_digest = method, arguments, None
+            try:
+                step.arguments = BaseMethod.encode_arguments(method, arguments, named)
+                method._decode_exact(step.arguments)
+            except (QuorateError, msgspec.DecodeError):
+                step = None
+        if step is None:
+            step = self._prepare("step", method.name, method, arguments, named)
+        step.policy = policy
+        return step
+
+    cdef str find_line(self):
+        """Return the line that has called a step. Most are in the workflow's own modules, and are remembered."""
+        frame = GET_FRAME(1)  # behind the wrapper that @step has made
+        code = frame.f_code
+        place = (<size_t><PyObject *>code, frame.f_lasti)
+        if (known := self.lines.get(place)) is not None:
+            return (<tuple>known)[0]
+        line = self.line()
+        if self.program.is_own(frame):
+            self.lines[place] = (line, code)  # which keeps the address in use
+        return line
+
+    cpdef Step _number(self, Step step):
+        """Give a step its key when it is created: ``as_completed`` starts coroutines in the order of a set."""
+        cdef Py_ssize_t number = self._counts.get(step.target, 0)
+        self._counts[step.target] = number + 1
+        step.key = f"{step.target}#{number + 1}"
+        return step
+
+    def _begin(self, Step step not None):
+        """Return the future of a step. It never ends if the step may not begin."""
+        step.future, step.since, step.position = BaseRunLoop.create_future(self.loop), self.loop.now, self.position
+        self._begun += 1
+        if (
+            self._begun > self.steps_max or not self.loop.is_draining or self.fault is not None or self.is_unloaded
+            or self.is_canceled or self._patches.is_watching
+        ) and not self._may_begin(step):
+            return step.future
+        if step.kind in ("sleep", "signal", "child"):
+            self.waits[step.key] = step
+            self.new_waits.append(step)
+        else:
+            self.steps[step.key] = step
+            self.changed.append(step.key)
+        return step.future
+
+    # For the driver
+
+    cpdef deliver(self, str key, entry):
+        """Deliver an outcome, and run the code until it waits again. After a bug, all must still be delivered."""
+        cdef dict open_steps = self.steps if self._timers is not None or key in self.steps else self.waits
+        cdef Step step = open_steps.get(key)
+        if self.fault is None or entry.kind == "cancel":
+            self.position = entry.position
+            self.loop.now = max(self.loop.now, <double>(entry.resumed or entry.ended or 0.0))
+        if (
+            step is None or step.is_abandoned or self.fault is not None or self._settled is not None
+            or entry.error is not None
+            or not ((step.scalars is not None and step.arguments == entry.arguments) or step.digest == entry.digest)
+        ):
+            if not self._deliver_any(key, entry):
+                return
+        else:
+            del open_steps[key]
+            BaseReplay._set_result(self, step, entry.value)
+        BaseReplay._drain(self)
+
+    cpdef _set_result(self, Step step, value):
+        try:
+            step.future.set_result(step.decode(value))
+        except QuorateError as problem:
+            self._refuse_outcome(step, problem)
+
+    cpdef _drain(self):
+        BaseRunLoop.drain(self.loop)
+        if self._cancellation is not None or self.loop.failed or not (self.steps or self.waits or self.ending):
+            self._check_tasks()
+
+    def _deliver_many(self, list outcomes not None, Py_ssize_t start, Py_ssize_t count):
+        """Deliver outcomes from an index on, and return the next one. Stops at a fault, and at a missing value."""
+        cdef Py_ssize_t end = min(start + count, len(outcomes))
+        self.loop.enter()
+        try:
+            for at in range(start, end):
+                key, entry = <tuple>outcomes[at]
+                if at > start and (self.fault is not None or not (entry.value or entry.error)):
+                    return at
+                BaseReplay.deliver(self, key, entry)
+        finally:
+            self.loop.leave()
+        return end
