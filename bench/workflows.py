@@ -56,6 +56,10 @@ async def load(run: Run, steps: int, callers: int, seconds: float) -> tuple[floa
     return len(durations) / (time.perf_counter() - start), 1e3 * statistics.median(durations)
 
 
+async def rate_of(run: Run, seconds: float) -> float:
+    return (await load(run, 3, CALLERS, seconds))[0]
+
+
 async def recover(system: System, folder: Path) -> float:
     """Kill a worker in the middle of steps, and return the seconds until the last of them has begun again."""
     paths = [folder / f"held-{number}" for number in range(HELD_RUNS)]
@@ -112,7 +116,7 @@ def print_results(results: list[Result]) -> None:
 
 
 def main() -> None:
-    parts = ["peers", "waiting", "long"]
+    parts = ["peers", "sustained", "waiting", "long", "large"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
@@ -120,6 +124,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--minutes", type=float, default=5.0, help="length of the sustained load")
     parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
     options = parser.parse_args()
     if options.waiting <= 10_000:
@@ -133,10 +138,15 @@ def main() -> None:
         run = importlib.import_module("uvloop").run
     if "peers" in options.only:
         print_results([run(measure(name, program, options)) for name, program in ({"quorate": ""} | peers).items()])
+    if "sustained" in options.only:
+        erasing = {"quorate": ""} | {name: program for name, program in peers.items() if name == "restate"}
+        run(importlib.import_module("peers.durable.lasting").print_sustained(erasing, options.minutes, rate_of))
     if "waiting" in options.only:
         run(importlib.import_module("peers.durable.scale").print_waiting_runs(options.waiting))
     if "long" in options.only:
         run(importlib.import_module("peers.durable.scale").print_long_run())
+    if "large" in options.only:
+        run(importlib.import_module("peers.durable.lasting").print_large_runs())
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 A worker activates 100,000 keys. For each kind of call, 64 callers first find its capacity. Then calls of random keys
 arrive at half of that rate, whether or not earlier ones have ended, and each is timed from the moment at which it was
 due. Each call has its own task in both parts, which costs about as much as a read. The pauses of the worker's garbage
-collector are timed meanwhile. Uses uvloop if it is installed.
+collector are timed meanwhile, and at the end those of its stop. Uses uvloop if it is installed.
 """
 
 from __future__ import annotations
@@ -110,6 +110,13 @@ def time_pause(began: list[float], phase: str, info: dict[str, int]) -> None:
         pauses.append(seconds)
 
 
+async def time_passes(passes: list[float]) -> None:
+    while True:
+        began = time.perf_counter()
+        await asyncio.sleep(0)
+        passes.append(time.perf_counter() - began)
+
+
 async def work(url: str, keys: int, is_frozen: bool) -> None:
     async with app.run(url, stop_seconds=0, ttl=60):
         numbers = iter(range(keys))
@@ -118,7 +125,12 @@ async def work(url: str, keys: int, is_frozen: bool) -> None:
             gc.freeze()
         gc.callbacks.append(functools.partial(time_pause, []))
         print(json.dumps("ready"), flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+        await asyncio.to_thread(sys.stdin.readline)
+        watching = asyncio.create_task(time_passes(passes := list[float]()))
+        await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    watching.cancel()
+    print(json.dumps(max(passes)), flush=True)
 
 
 async def measure(url: str, keys: int, seconds: float) -> list[list[str]]:
@@ -152,6 +164,8 @@ def main() -> None:
         receive(worker)
         lines = run(measure(cluster.url, options.keys, options.seconds))
         memory = resident_bytes(worker.pid)
-        worker.kill()
+        print(file=worker.stdin, flush=True)
+        stop_pause = receive(worker)
     head = ["", "calls a second", "p50, ms", "p99, ms", "p99.9, ms", "collections over 1 ms", "longest, ms"]
     print(f"{machine()}; {options.keys:,} keys in {memory >> 20} MiB\n\n{table(head, lines)}")
+    print(f"\nThe longest pass of the event loop while the worker stopped took {stop_pause * 1000:.0f} ms.")

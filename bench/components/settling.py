@@ -56,7 +56,7 @@ def is_settled(placement: Table, components: int, workers: int) -> bool:
 async def measure(components: int, workers: int) -> float:
     with contextlib.ExitStack() as stack:
         url = stack.enter_context(ProcessCluster(3)).url
-        command = [sys.executable, MAIN, "settling", f"--serve={url}", f"--components={components}"]
+        command = [sys.executable, str(MAIN), "settling", f"--serve={url}", f"--components={components}"]
         children = []
         for _ in range(workers):
             children.append(stack.enter_context(subprocess.Popen(command, stdin=-1, stdout=-1, bufsize=0)))

@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 BENCH = Path(__file__).parents[2]
 PATIENCE = 120.0
+RETENTION = "BENCH_RETENTION"
+"""The environment variable with the seconds for which ended runs are kept, unless it is empty."""
 
 Run = Callable[[int], Awaitable[int]]
 """Starts a run with a new id and so many steps, each of which adds one, and waits for its result."""
@@ -34,6 +36,7 @@ class System(NamedTuple):
     """Starts a run with ``held_step`` for each path, in other processes."""
     recovery: str
     after_kill: Callable[[], object] = lambda: None
+    count_keys: Callable[[], Awaitable[int]] | None = None
 
 
 async def held_step(path: str, heartbeat: Callable[[], None] = lambda: None) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import os
 import subprocess
 import time
 import uuid
@@ -12,7 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import quorate.app as q
-from peers.durable.common import PATIENCE, System, held_step, python, until
+from peers.durable.common import PATIENCE, RETENTION, System, held_step, python, until
 from quorate import __version__, aio
 from quorate.app.admin.connection import open_admin
 from quorate.testing import ProcessCluster
@@ -22,7 +24,7 @@ SLOTS = 64
 app = q.App("runs")
 
 
-@app.workflow(slots=SLOTS)
+@app.workflow(slots=SLOTS, retention=float(os.environ.get(RETENTION) or 7 * 86_400))
 class Count(q.Workflow[int, int]):
     async def run(self, steps: int) -> int:
         total = 0
@@ -65,6 +67,29 @@ class Timed(q.Workflow[int, list[float]]):
         return time.monotonic()
 
 
+@app.workflow(slots=1)
+class Long(q.Workflow[int, None]):
+    wake = q.Signal(None)
+
+    async def run(self, steps: int) -> None:
+        for number in range(steps):
+            await self.echo(number)
+        await self.wake.wait()
+
+    @q.step
+    async def echo(self, number: int) -> int:
+        return number
+
+
+@app.workflow(slots=1)
+class Wide(q.Workflow[tuple[str, int], int]):
+    async def run(self, input: tuple[str, int]) -> int:
+        kind, count = input
+        if kind == "sleeps":
+            return len(await asyncio.gather(*(self.sleep(0.001) for _ in range(count))))
+        return sum(await asyncio.gather(*(Count.at(f"{self.id}-{n}").execute(1) for n in range(count))))
+
+
 def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
     options = f"--url={url}", f"--store={store}", "--log-level=error"
     return python("quorate", "app", "run", "peers.durable.quorate:app", *options)
@@ -82,6 +107,10 @@ async def balanced(url: str, workers: int) -> None:
 
 
 async def count(steps: int) -> int:
+    return await Count.at(uuid.uuid4().hex, timeout=PATIENCE).execute(steps, timeout=PATIENCE)
+
+
+async def start_and_wait(steps: int) -> int:
     run = Count.at(uuid.uuid4().hex, timeout=PATIENCE)
     await run.start(steps)
     return await run.result(timeout=PATIENCE)
@@ -92,7 +121,7 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
     async with contextlib.AsyncExitStack() as stack:
         url = stack.enter_context(ProcessCluster(3, directory=folder / "nodes")).url
         stack.enter_context(worker(url))
-        await stack.enter_async_context(app.connect(url))
+        running = await stack.enter_async_context(app.connect(url))
 
         async def hold(paths: list[str]) -> None:
             stack.enter_context(worker(url))
@@ -102,5 +131,6 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
 
         yield System(
             f"Quorate {__version__}", "each step, on three nodes, of which two must have synced",
-            {"a worker process": count}, hold, "a second worker takes over",
+            {"execute": count, "start and result": start_and_wait}, hold, "a second worker takes over",
+            count_keys=running.client.count,
         )  # fmt: skip

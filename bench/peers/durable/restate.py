@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import uuid
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import restate
 
-from peers.durable.common import System, free_port, held_step, process, python, until, when_ready
+from peers.durable.common import RETENTION, System, free_port, held_step, process, python, until, when_ready
 from peers.http_client import Http
 
 JSON = "content-type: application/json"
@@ -35,7 +37,8 @@ async def hold(context: Any, path: str) -> None:
 
 def create_app() -> Any:
     workflow, service = restate.Workflow("Workflow"), restate.Service("Service")
-    workflow.main()(count)
+    seconds = os.environ.get(RETENTION)
+    workflow.main(workflow_retention=timedelta(seconds=float(seconds)) if seconds else None)(count)
 
     async def count_once(context: Any, steps: int) -> int:
         return await count(context, steps)
@@ -52,6 +55,8 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
     worker = [*granian.split(), "--factory", "peers.durable.restate:create_app"]
     server = "--listen-mode unix --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 --node-name one --log-filter error"
     settings = {"RESTATE_DISABLE_TELEMETRY": "true", "RESTATE_DEFAULT_RETRY_POLICY__INITIAL_INTERVAL": "10ms"}
+    if seconds := os.environ.get(RETENTION):
+        settings["RESTATE_WORKER__CLEANUP_INTERVAL"] = f"{seconds}s"
     admin, ingress = Http(folder / "one" / "admin.sock"), Http(folder / "one" / "ingress.sock")
 
     async def as_workflow(steps: int) -> int:

@@ -1,0 +1,78 @@
+"""The compiled path of a workflow's step under pytest-benchmark; `python -m bench workflows` measures whole runs.
+
+pytest bench/test_runs.py --benchmark-only
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+import quorate.app as q
+from quorate.app.core._core import digest_of_scalars, pack_step
+from quorate.app.workflows.checking import offline_runtime
+from quorate.app.workflows.journal import INPUT, JournalEntry, RunRecord
+from quorate.app.workflows.loop import RunLoop
+from quorate.app.workflows.replay import Replay
+
+STEPS = 1000
+
+app = q.App("micro")
+
+
+@app.workflow
+class Count(q.Workflow[None, None]):
+    async def run(self, input: None) -> None:
+        for number in range(STEPS):
+            await self.echo(number)
+
+    @q.step
+    async def echo(self, number: int) -> int:
+        return number
+
+
+def outcome_of(number: int) -> JournalEntry:
+    encode = msgspec.msgpack.encode
+    return JournalEntry(
+        "step", "echo", 1.0, "test_runs.py:29", digest_of_scalars((number,)), encode((number,)), position=number + 1,
+        ended=2.0, value=encode(number), attempts=1,
+    )  # fmt: skip
+
+
+def test_pack_a_step(benchmark: Any) -> None:
+    assert benchmark(pack_step, "echo#1", outcome_of(0), "test_runs.py:28", True) is not None
+
+
+def test_run_a_callback_in_the_loop_of_a_run(benchmark: Any) -> None:
+    async def measure() -> None:
+        loop = RunLoop(asyncio.get_running_loop(), print, asyncio.TimerHandle, 0)  # type: ignore[abstract]
+
+        def run() -> None:
+            loop.call_soon(int)
+            loop.drain()
+
+        benchmark(run)
+
+    asyncio.run(measure())
+
+
+def test_replay_1000_steps(benchmark: Any) -> None:
+    program = Count.__quorate__.cls.__quorate_program__
+    record = RunRecord("0" * 24, version=2, status="running", started=1.0, digest=b"", epoch=1)
+    entries = {f"echo#{number + 1}": outcome_of(number) for number in range(STEPS)}
+    input = JournalEntry("input", INPUT, 1.0, value=b"\xc0")
+
+    async def measure() -> None:
+        def replay() -> None:
+            run = Replay(program, "run", record, runtime, {})
+            for _ in run.replay(input, entries):
+                pass
+            assert run.ending is not None
+            run.unload()
+
+        runtime = offline_runtime(program.extensions)
+        benchmark(replay)
+
+    asyncio.run(measure())
