@@ -55,7 +55,7 @@ class Execution:
         await self.look()
         if any(name not in QUICK for name, _ in self.program):
             for _ in range(4):  # a cancel that is still under way must not hit the code that has called the program
-                await self.catch([("pause", [])])
+                await self.catch([("rest", [])])
         if ("callback", "added") not in self.trace:
             self.ended.set()
 
@@ -87,6 +87,9 @@ class Execution:
         task.cancel(self._message())
 
     # Statements
+
+    async def rest(self):
+        await asyncio.sleep(0)
 
     async def pause(self):
         self.loop.call_soon(lambda: self.loop.call_soon(self.trace.append, "two turns"))
