@@ -9,8 +9,9 @@ from typing import Final, NamedTuple
 from quorate.aio import Client
 from quorate.app.admin import operations
 from quorate.app.admin.limits import pause_limit
-from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, parse_signal, resume_runs
+from quorate.app.admin.runs import RESUMABLE, Resumption, RunFilter, control_runs, find_runs, read_signal, resume_runs
 from quorate.app.admin.state import Document, address_of
+from quorate.app.values.json import parse_word
 from quorate.app.workflows.control import RunControl
 from quorate.console.apps import Apps
 from quorate.console.coordination import inside
@@ -134,9 +135,14 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
     match query["action"]:
         case "signal":
             name, typed = query["signal"], query.get("value") or "null"
-            value = parse_signal(name, typed.encode())
+            parse_word(typed.encode())  # so that invalid JSON is refused before the question
+
+            async def send(runs: RunControl) -> None:
+                value = await read_signal((await apps.get(query["app"])).admin, workflow, name, typed.encode())
+                await runs.signal(workflow, id, name, value)
+
             consequence = f"Its value is {text(typed.encode())}. It is kept until the run waits for it."
-            return plan(f"Send {name} to", consequence, lambda runs: runs.signal(workflow, id, name, value))
+            return plan(f"Send {name} to", consequence, send)
         case "cancel":
             consequence = "Canceled is raised in it, and its compensations run. A stuck run must also be resumed."
             return plan("Cancel", consequence, lambda runs: runs.cancel(workflow, id))
