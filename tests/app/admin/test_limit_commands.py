@@ -44,7 +44,7 @@ def test_limit_is_paused_and_resumed(shell, busy):
     assert busy.running.call(run.result(timeout=30)) == "held"
     for arguments, text in [
         ("other", "expected one of jobs, model"), ("--pause", "LIMIT --pause"), ("model --for 1", "LIMIT --pause"),
-        ("model --pause --resume", "exclude each other"), ("model --pause --for nan", "--for"),
+        ("model --pause --resume", "exclude each other"), ("model --pause --for nan", "nan"),
     ]:  # fmt: skip
         result = shell.run(f"limits limited {arguments}", code=None)
         assert result.exit_code != 0

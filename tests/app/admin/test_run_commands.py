@@ -46,7 +46,7 @@ def test_runs_are_counted_listed_and_shown(shell, start):
     for id, word in ("a", "hotel"), ("b", "flaky"), ("c", "wait"), ("d", "sold out"):
         start(id, word)
     ends_as(shell, "b", "completed")
-    counts = {"workflow": "Trip", "stuck": 0, "running": 1, "completed": 2, "failed": 1, "canceled": 0}
+    counts = {"workflow": "Trip", "stuck": 0, "queued": 0, "running": 1, "completed": 2, "failed": 1, "canceled": 0}
     assert shell.json("runs list trips")["workflows"] == [counts]
     pages = shell.pages("runs list trips Trip --status=completed --reverse --limit=1", "runs")
     assert [[run["id"] for run in page] for page in pages] == [["b"], ["a"]]

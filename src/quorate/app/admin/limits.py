@@ -7,7 +7,7 @@ import functools
 from typing import Any, NoReturn
 
 from quorate.app.admin.connection import Admin, listed
-from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.limits.limit import define_keeper
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus
 from quorate.app.model.definition import Declarer, Definition
@@ -50,7 +50,7 @@ async def read_limits(admin: Admin) -> list[LimitStatus]:
 async def pause_limit(admin: Admin, name: str, seconds: float | None) -> None:
     """Hold back the new starts of a limit for some seconds, which may be infinite, or end its pause for None."""
     await admin.check_may_write()
-    await _keeper(admin, name).pause(None if seconds is None else min(seconds, FOREVER_SECONDS))
+    await _keeper(admin, name).pause(None if seconds is None else to_seconds(seconds, "duration", may_be_infinite=True))
 
 
 def describe_limit(status: LimitStatus) -> str:

@@ -1,0 +1,13 @@
+"""Through kills and moves of real processes, the provider never sees more than the limit. See tests/nightly/limits."""
+
+import asyncio
+
+import pytest
+
+from app.support.limit_proof import FAULTS, prove
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_provider_never_sees_more_than_the_limit_and_all_places_are_used_again():
+    asyncio.run(prove(FAULTS))
