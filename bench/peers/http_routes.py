@@ -14,6 +14,7 @@ import contextlib
 import importlib
 import importlib.util
 import os
+import random
 import subprocess
 import sys
 import tempfile
@@ -119,10 +120,10 @@ async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
             return Case(callers, lambda number: increment(str(number)))
 
         cases = [(f"{name}, {load}", case(systems[name], LOADS[load])) for load in LOADS for name in systems]
-        rounds = []
+        rounds, order = [], random.Random(1)
         for seconds in [0.1] + [options.seconds] * options.rounds:  # the first round warms up
             rounds += [{name: await rate(case, seconds) for name, case in cases}]
-            cases.reverse()
+            order.shuffle(cases)  # a case may leave work behind for the next one
         return rounds[1:]
 
 

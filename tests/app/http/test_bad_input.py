@@ -79,6 +79,7 @@ async def test_invalid_arguments_are_refused_with_their_field():
         ("add", '{"item": {"sku": "a"}, "times": 18446744073709551616}', "times"),
         ("register", '{"customer": {"name": ""}}', "customer.name"),
         ("register", '{"customer": {"name": "a", "rating": "NaN"}}', "customer"),
+        ("register", '{"customer": {"name": "a"}, "payment": {"kind": "cash", "tip": NaN}}', "payment"),
         *(("add", body, "") for body in ("[]", "null", "{", LAMP + LAMP, b"\xff", LAMP.encode("utf-16"))),
         ("add", '{"item": {"sku": "a"}, "item": {"sku": "b"}}', ""),
         ("add", '{"item": {"sku": "a", "\\u0073ku": "b"}}', ""),

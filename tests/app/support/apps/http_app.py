@@ -51,7 +51,7 @@ class Card(BaseModel):
     digits: str
 
 
-class Cash(BaseModel):
+class Cash(BaseModel, extra="allow"):
     kind: Literal["cash"]
 
 
