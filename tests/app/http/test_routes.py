@@ -225,6 +225,17 @@ async def test_authorize_sees_the_parsed_call_and_chooses_the_headers():
 
 
 @in_event_loop
+async def test_run_gets_the_group_and_the_priority_of_authorize():
+    async with shop(authorize=lambda request, call: q.Allow("anna", group=call.key, priority=2)) as web:
+        assert (await web.put("/Checkout/acme", json={"sku": "lamp"})).status_code == 202
+        status = (await web.get("/Checkout/acme")).json()
+        assert (status["group"], status["priority"]) == ("acme", 2)
+        assert status.keys() == {*q.WorkflowStatus.__struct_fields__} - {"reason", "line"}
+        assert problem(await web.put("/Checkout/acme", json={"sku": "desk"})) == (409, "AnotherInput")
+        assert problem(await web.put("/Checkout/no%0Agroup", json={"sku": "lamp"})) == (500, "Failed")
+
+
+@in_event_loop
 async def test_anything_but_allow_refuses(caplog):
     class NoSession(Exception):
         pass

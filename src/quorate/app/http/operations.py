@@ -39,6 +39,8 @@ class RunStatus(msgspec.Struct, frozen=True):
     steps: int
     is_canceling: bool
     waits: tuple[str, ...]
+    group: str | None
+    priority: int
 
 
 @final
