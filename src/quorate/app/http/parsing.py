@@ -259,8 +259,8 @@ def _parts(value: Any) -> Iterator[Any]:
             pending += [*part, *part.values()]
         elif isinstance(part, (list, tuple, set, frozenset)):
             pending += part
-        elif (extras := getattr(part, "__pydantic_extra__", False)) is not False:  # a model
-            pending += [*vars(part).values(), *(extras or {}).values()]
+        elif hasattr(part, "__pydantic_extra__"):  # a model
+            pending += [*vars(part).values(), *(part.__pydantic_extra__ or {}).values()]
         elif is_record(type(part)):
             pending += [getattr(part, one.name, None) for one in fields_of(type(part))]
 
