@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import json
 import math
 import os
@@ -235,14 +236,25 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
 
     With ``is_shell``, hints show a shell's quotes. Without it, text for ``bytes`` is Base64, as in a JSON schema.
     """
-    if type(value) is annotation and (
-        (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
-    ):
-        return value  # fast path
+    if _is_plain(value, annotation):
+        return value
     try:
         return _Reader(annotation, codec, name, is_shell).read(value)
     except RecursionError:
         raise _invalid(name, f"{name or 'the value'} is nested too deeply") from None
+
+
+def _is_plain(value: Any, annotation: Any) -> bool:
+    """Return whether a value is certain to be read as it is."""
+    return type(value) is annotation and (
+        (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def _declared_fields(cls: type) -> dict[str | int, Any]:
+    """Return the annotations of the fields that a class does not ignore. They need no echo."""
+    return {field.key: field.annotation for field in fields_of(cls) if field.is_settable}
 
 
 def _invalid(field: str, message: str) -> InvalidField:
@@ -306,12 +318,16 @@ class _Reader:
         if not isinstance(value, dict):
             return value
         is_tagged = len(value) == 1 and value.keys() <= _TAGS
-        if not is_tagged and (pairs := _with_number_keys(value, kinds)):
+        declared = _declared_fields(kinds[0]) if len(kinds) == 1 and isinstance(kinds[0], type) else {}
+        if not (is_tagged or declared) and (pairs := _with_number_keys(value, kinds)):
             value, is_tagged = {"$map": pairs}, True
         prepared = {}
         for key, item in value.items():
+            if key in declared and _is_plain(item, declared[key]):
+                prepared[key] = item
+                continue
             inner, at = self._inside(kinds, key), (*position, key)
-            if not is_tagged:
+            if not (is_tagged or key in declared):
                 self._places[at] = id(inner) if inner else _field(at)
             prepared[key] = self._prepare(item, inner, at)
         return prepared
