@@ -13,6 +13,8 @@ The variable QUORATE_BUILD picks the flags:
     thread     debug, under ThreadSanitizer
     coverage   line tracing of the Cython code; the generated C++ stays beside the .pyx
     gcov       counts of lines by the compiler, which sees threads that Python does not know (tests/nightly/coverage)
+
+With QUORATE_PORTABLE=1, any of these builds does without the facilities of Linux that macOS lacks (csrc/system.h).
 """
 
 import gc
@@ -93,6 +95,9 @@ if build != "release":
     macros += [("QUORATE_DEBUG", "1"), ("_GLIBCXX_ASSERTIONS", "1")]
 if build == "debug":
     macros.append(("POLLER_USE_POLL", "1"))  # as on systems without epoll, so that the tests run that too
+is_portable = os.environ.get("QUORATE_PORTABLE") == "1"
+if is_portable:
+    macros.append(("QUORATE_PORTABLE", "1"))
 if build == "coverage":
     macros += [("CYTHON_TRACE_NOGIL", "1"), ("CYTHON_USE_SYS_MONITORING", "0")]
 
@@ -143,7 +148,7 @@ def extensions() -> list[Extension]:
             module.extra_compile_args.append("-O2")
         module.extra_link_args += link_flags
         if module.language == "c++":  # the ring is C, and keeps all inlining
-            module.extra_compile_args += ["-include", NOINLINE]
+            module.extra_compile_args += ["-std=gnu++17", "-include", NOINLINE]  # Apple's default is C++98
             module.depends.append(NOINLINE)
         module.depends = with_included(module.depends)
     return modules
@@ -195,12 +200,13 @@ def is_kernel(source: str) -> bool:
 
 
 if __name__ == "__main__":  # the processes that translate import this file
+    base = "build" if build == "release" else f"build/{build}"
     setup(
         ext_modules=extensions(),
         cmdclass={"build_ext": BuildExtensions},
         options={
             # Each kind of build keeps its own results, so that `pip install .` never installs those of another.
-            "build": {"build_base": "build" if build == "release" else f"build/{build}"},
+            "build": {"build_base": f"{base}/portable" if is_portable else base},
             "build_ext": {"parallel": CORES},
         },
     )

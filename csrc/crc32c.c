@@ -1,12 +1,7 @@
 /* The CRC32C of crc32c.h: by table (eight bytes at a time), and by the instructions of x86-64 and ARMv8. */
-#include "crc32c.h"
+#include "system.h"
 
-#if defined(__aarch64__) && defined(__linux__)
-#include <sys/auxv.h>
-#ifndef HWCAP_CRC32
-#define HWCAP_CRC32 (1 << 7)
-#endif
-#endif
+#include "crc32c.h"
 
 /* A CRC is linear, so each table of 256 values follows from its eight powers of two. Table t holds the CRC of a byte
  * followed by t zero bytes; with eight tables, eight bytes are processed at a time. */
@@ -44,20 +39,21 @@ uint32_t crc32c_by_table(uint32_t crc, const void *bytes, size_t length) {
 }
 
 #if defined(__x86_64__)
-__attribute__((target("sse4.2"))) static uint32_t by_instruction(uint32_t crc, const uint8_t *at, size_t length) {
+/* Assembly, because compilers disagree on the target features that their built-in functions need. */
+static uint32_t by_instruction(uint32_t crc, const uint8_t *at, size_t length) {
     uint64_t wide = (uint32_t)~crc;
-    for (; length >= 8; length -= 8, at += 8) wide = __builtin_ia32_crc32di(wide, load_le64(at));
+    for (; length >= 8; length -= 8, at += 8) __asm__("crc32q %1, %0" : "+r"(wide) : "r"(load_le64(at)));
     uint32_t narrow = (uint32_t)wide;
     if (length >= 4) {
-        narrow = __builtin_ia32_crc32si(narrow, load_le32(at));
+        __asm__("crc32l %1, %0" : "+r"(narrow) : "r"(load_le32(at)));
         length -= 4;
         at += 4;
     }
-    for (; length; length--, at++) narrow = __builtin_ia32_crc32qi(narrow, *at);
+    for (; length; length--, at++) __asm__("crc32b %1, %0" : "+r"(narrow) : "r"(*at));
     return ~narrow;
 }
 static inline int has_instruction(void) { return __builtin_cpu_supports("sse4.2"); }
-#elif defined(__aarch64__) && (defined(__ARM_FEATURE_CRC32) || defined(__linux__))
+#elif defined(__aarch64__)
 #ifdef __clang__
 #define CRC_TARGET __attribute__((target("crc")))
 #else
@@ -75,11 +71,7 @@ CRC_TARGET static uint32_t by_instruction(uint32_t crc, const uint8_t *at, size_
     }
     return ~crc;
 }
-#ifdef __ARM_FEATURE_CRC32
-static inline int has_instruction(void) { return 1; }
-#else
-static inline int has_instruction(void) { return (getauxval(AT_HWCAP) & HWCAP_CRC32) != 0; }
-#endif
+static inline int has_instruction(void) { return system_has_arm_crc32(); }
 #else
 #define by_instruction crc32c_by_table
 static inline int has_instruction(void) { return 0; }

@@ -2,7 +2,7 @@
  *
  * The checksum is incremental: crc32c(crc32c(0, a), b) equals crc32c(0, a + b). Start with 0; every result is final, so
  * a caller may stop anywhere. The instruction of SSE4.2 or ARMv8 is used where the processor has it, else tables.
- * Depends on base.h only. */
+ * Depends on base.h and system.h only. */
 #ifndef QUORATE_CRC32C_H
 #define QUORATE_CRC32C_H
 

@@ -28,10 +28,18 @@ static inline int descriptor_above_standard(int descriptor) {
     return duplicate;
 }
 
-/* Return how many descriptors the process may have open, at most INT_MAX. */
+/* poll(2) takes at most OPEN_MAX descriptors on systems that define it, as macOS does. */
+#ifdef OPEN_MAX
+enum { DESCRIPTORS_MAX = OPEN_MAX };
+#else
+enum { DESCRIPTORS_MAX = INT_MAX };
+#endif
+
+/* Return how many descriptors the process may have open, at most DESCRIPTORS_MAX. */
 static inline unsigned descriptor_limit(void) {
     struct rlimit limit;
-    return getrlimit(RLIMIT_NOFILE, &limit) || limit.rlim_cur > INT_MAX ? INT_MAX : (unsigned)limit.rlim_cur;
+    if (getrlimit(RLIMIT_NOFILE, &limit) || limit.rlim_cur > DESCRIPTORS_MAX) return DESCRIPTORS_MAX;
+    return (unsigned)limit.rlim_cur;
 }
 
 /* Return whether the process has fewer than `spare` free descriptors left. `descriptor` was opened just now: the system

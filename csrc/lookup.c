@@ -1,12 +1,10 @@
 /* The threads and results of lookup.h. */
-#ifndef _GNU_SOURCE
-#define _GNU_SOURCE
-#endif
+#include "system.h"
+
 #include "lookup.h"
 
 #include <netdb.h>
 #include <pthread.h>
-#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -30,9 +28,7 @@ static void destroy(lookup *request) {
 
 static void *run(void *context) {
     lookup *request = context;
-#ifdef __linux__
-    pthread_setname_np(pthread_self(), "quorate-lookup");
-#endif
+    system_thread_name(pthread_self(), "quorate-lookup");
     struct addrinfo hints = {.ai_family = AF_UNSPEC, .ai_socktype = SOCK_STREAM, .ai_flags = AI_NUMERICSERV};
     struct addrinfo *list = NULL;
     int reason = getaddrinfo(request->host, request->port, &hints, &list);
@@ -69,20 +65,12 @@ lookup *lookup_start(const char *host, uint16_t port, void (*done)(void *context
     request->done = done;
     request->context = context;
     pthread_mutex_init(&request->lock, NULL);
-    pthread_attr_t attributes;
-    pthread_attr_init(&attributes);
-    pthread_attr_setdetachstate(&attributes, PTHREAD_CREATE_DETACHED);
-    sigset_t all, before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
     pthread_t thread;
-    int failed = pthread_create(&thread, &attributes, run, request);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    pthread_attr_destroy(&attributes);
-    if (failed) {
+    if (system_thread_start(&thread, run, request)) {
         destroy(request);
         return NULL;
     }
+    pthread_detach(thread);
     return request;
 }
 

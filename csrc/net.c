@@ -1,7 +1,6 @@
 /* The sockets of net.h. */
-#ifndef _GNU_SOURCE
-#define _GNU_SOURCE
-#endif
+#include "system.h"
+
 #include "net.h"
 
 #include "descriptor.h"
@@ -13,10 +12,6 @@
 #include <netinet/tcp.h>
 #include <sys/un.h>
 #include <unistd.h>
-
-#ifndef MSG_NOSIGNAL
-#define MSG_NOSIGNAL 0
-#endif
 
 int net_address_ip(net_address *address, const char *host, uint16_t port, uint32_t scope) {
     memset(address, 0, sizeof *address);
@@ -50,35 +45,24 @@ static int prepare(int descriptor, int family, int unacknowledged_ms) {
     int flags = fcntl(descriptor, F_GETFL);
     if (flags < 0 || fcntl(descriptor, F_SETFL, flags | O_NONBLOCK) || fcntl(descriptor, F_SETFD, FD_CLOEXEC))
         return errno;
-#ifdef SO_NOSIGPIPE
-    setsockopt(descriptor, SOL_SOCKET, SO_NOSIGPIPE, &on, sizeof on);
-#endif
+    system_prevent_sigpipe(descriptor);
     if (family != AF_UNIX) {
         setsockopt(descriptor, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
         /* A host that has vanished sends nothing. The system probes it after a silence, so that its connections end. */
         setsockopt(descriptor, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
-#if defined(TCP_KEEPIDLE) && defined(TCP_KEEPINTVL) && defined(TCP_KEEPCNT)
         int idle = NET_SILENCE_SECONDS / 2, between = NET_SILENCE_SECONDS / 6, count = 3;
-        setsockopt(descriptor, IPPROTO_TCP, TCP_KEEPIDLE, &idle, sizeof idle);
+        setsockopt(descriptor, IPPROTO_TCP, SYSTEM_TCP_IDLE, &idle, sizeof idle);
         setsockopt(descriptor, IPPROTO_TCP, TCP_KEEPINTVL, &between, sizeof between);
         setsockopt(descriptor, IPPROTO_TCP, TCP_KEEPCNT, &count, sizeof count);
-#endif
-#if defined(TCP_USER_TIMEOUT)
-        setsockopt(descriptor, IPPROTO_TCP, TCP_USER_TIMEOUT, &unacknowledged_ms, sizeof unacknowledged_ms);
-#else
-        (void)unacknowledged_ms;
-#endif
+        int unacknowledged = unacknowledged_ms / SYSTEM_TCP_UNACKNOWLEDGED_MS;
+        setsockopt(descriptor, IPPROTO_TCP, SYSTEM_TCP_UNACKNOWLEDGED, &unacknowledged, sizeof unacknowledged);
     }
     return 0;
 }
 
 int net_connect(const net_address *to) {
     int family = to->storage.ss_family;
-#ifdef SOCK_CLOEXEC
-    int descriptor = descriptor_above_standard(socket(family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-#else
-    int descriptor = descriptor_above_standard(socket(family, SOCK_STREAM, 0));
-#endif
+    int descriptor = descriptor_above_standard(system_socket(family));
     if (descriptor < 0) return -errno;
     int reason = prepare(descriptor, family, NET_UNACKNOWLEDGED_MS);
     if (!reason && connect(descriptor, (const struct sockaddr *)&to->storage, to->length) && errno != EINPROGRESS)
@@ -96,16 +80,11 @@ int net_connected(int descriptor) {
 }
 
 int net_accept(int listener) {
-    struct sockaddr_storage from;
+    struct sockaddr_storage from = {0}; /* macOS leaves it as it is if the peer has already gone */
     socklen_t size = sizeof from;
     int descriptor;
-    do {
-#ifdef SOCK_CLOEXEC
-        descriptor = accept4(listener, (struct sockaddr *)&from, &size, SOCK_CLOEXEC | SOCK_NONBLOCK);
-#else
-        descriptor = accept(listener, (struct sockaddr *)&from, &size);
-#endif
-    } while (descriptor < 0 && (errno == EINTR || errno == ECONNABORTED));
+    do descriptor = system_accept(listener, (struct sockaddr *)&from, &size);
+    while (descriptor < 0 && (errno == EINTR || errno == ECONNABORTED));
     if (descriptor < 0) return errno == EWOULDBLOCK ? -EAGAIN : -errno;
     if ((descriptor = descriptor_above_standard(descriptor)) < 0) return -errno;
     int reason = prepare(descriptor, from.ss_family, NET_UNACKNOWLEDGED_ACCEPTED_MS);
@@ -125,7 +104,7 @@ int64_t net_read(int descriptor, void *into, size_t size) {
 
 int64_t net_write(int descriptor, const void *from, size_t size) {
     ssize_t done;
-    do done = send(descriptor, from, size, MSG_NOSIGNAL);
+    do done = send(descriptor, from, size, SYSTEM_SEND_FLAGS);
     while (done < 0 && errno == EINTR);
     if (done >= 0) return done;
     return errno == EAGAIN || errno == EWOULDBLOCK ? 0 : -errno;

@@ -1,7 +1,6 @@
 /* The epoll and the poll(2) implementation of poller.h. */
-#ifndef _GNU_SOURCE
-#define _GNU_SOURCE
-#endif
+#include "system.h"
+
 #include "poller.h"
 
 #include "descriptor.h"
@@ -14,7 +13,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#if defined(__linux__) && !defined(POLLER_USE_POLL)
+#if SYSTEM_LINUX && !defined(POLLER_USE_POLL)
 #define POLLER_EPOLL 1
 #include <sys/epoll.h>
 #include <sys/timerfd.h>
@@ -55,28 +54,18 @@ const char *poller_name(void) { return POLLER_EPOLL ? "epoll" : "poll"; }
 
 uint64_t clock_microseconds(void) {
     struct timespec t;
-#ifdef CLOCK_BOOTTIME
-    clock_gettime(CLOCK_BOOTTIME, &t);
-#else
-    clock_gettime(CLOCK_MONOTONIC, &t);
-#endif
+    clock_gettime(SYSTEM_LEASE_CLOCK, &t);
     return (uint64_t)t.tv_sec * 1000000u + (uint64_t)t.tv_nsec / 1000u;
 }
 
 /* Create a pipe. Returns 0, or -1 with errno. In either case, the caller has to close the descriptors in `ends` that
  * are not -1. */
 static int nonblocking_pipe(int ends[2]) {
-#ifdef __linux__
-    if (pipe2(ends, O_CLOEXEC | O_NONBLOCK)) return -1;
-#else
-    if (pipe(ends)) return -1;
-#endif
-    for (int i = 0; i < 2; i++)
+    if (system_pipe(ends)) return -1;
+    for (int i = 0; i < 2; i++) {
         if ((ends[i] = descriptor_above_standard(ends[i])) < 0) return -1;
-#ifndef __linux__
-    for (int i = 0; i < 2; i++)
         if (fcntl(ends[i], F_SETFD, FD_CLOEXEC) || fcntl(ends[i], F_SETFL, O_NONBLOCK)) return -1;
-#endif
+    }
     return 0;
 }
 
@@ -102,7 +91,7 @@ poller *poller_new(size_t capacity) {
     struct epoll_event wake = {.events = EPOLLIN, .data.fd = poller->wake_read};
     if (epoll_ctl(poller->epoll, EPOLL_CTL_ADD, poller->wake_read, &wake)) goto failed;
     /* Some sandboxes have no such timer. Waits are then short. */
-    poller->alarm = descriptor_above_standard(timerfd_create(CLOCK_BOOTTIME, TFD_CLOEXEC | TFD_NONBLOCK));
+    poller->alarm = descriptor_above_standard(timerfd_create(SYSTEM_LEASE_CLOCK, TFD_CLOEXEC | TFD_NONBLOCK));
     struct epoll_event alarm = {.events = EPOLLIN, .data.fd = poller->alarm};
     if (poller->alarm >= 0 && epoll_ctl(poller->epoll, EPOLL_CTL_ADD, poller->alarm, &alarm)) goto failed;
 #else

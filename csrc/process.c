@@ -1,7 +1,6 @@
 /* The functions of process.h, for Linux; elsewhere, processes are unknown. */
-#ifndef _GNU_SOURCE
-#define _GNU_SOURCE
-#endif
+#include "system.h"
+
 #include "process.h"
 
 #include <errno.h>
@@ -16,14 +15,12 @@
 #include "descriptor.h"
 #include "xxh3.h"
 
-#if defined(__linux__)
+#if SYSTEM_LINUX
 #include <sys/syscall.h>
 #if !defined(SYS_pidfd_open)
 #define SYS_pidfd_open 434 /* the same on all architectures that have it */
 #endif
-#endif
 
-#if defined(__linux__)
 /* Read the start of a file as a string. Returns its length, or 0 if the file cannot be read. */
 static size_t read_start(const char *path, char *into, size_t size) {
     int file = open(path, O_RDONLY | O_CLOEXEC);
@@ -48,7 +45,7 @@ static uint64_t started_at(uint32_t number) {
 #endif
 
 uint64_t process_birth(uint32_t number) {
-#if defined(__linux__)
+#if SYSTEM_LINUX
     char boot[64];
     uint8_t mark[64] = {0};
     struct stat space;
@@ -87,7 +84,7 @@ int process_nearby(int socket, uint32_t number) {
     memset(&here, 0, sizeof here);
     memset(&there, 0, sizeof there);
     if (!number || getsockname(socket, (struct sockaddr *)&here, &size)) return 0;
-#if defined(SO_PEERCRED) && defined(__linux__)
+#if SYSTEM_LINUX
     if (here.ss_family == AF_UNIX) {
         struct ucred peer;
         size = sizeof peer;
@@ -100,7 +97,7 @@ int process_nearby(int socket, uint32_t number) {
 }
 
 int process_watch(uint32_t number, uint64_t birth) {
-#if defined(__linux__)
+#if SYSTEM_LINUX
     if (!number || !birth) return -ESRCH;
     int descriptor = descriptor_above_standard((int)syscall(SYS_pidfd_open, (pid_t)number, 0));
     if (descriptor < 0) return -errno;

@@ -1,6 +1,6 @@
-"""The system calls that several packages use."""
+"""The system calls that several packages use. csrc/system.h describes those that differ between systems."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 
 cdef extern from "<pthread.h>" nogil:
@@ -10,31 +10,15 @@ cdef extern from "<pthread.h>" nogil:
         pass
     ctypedef struct pthread_cond_t:
         pass
-    ctypedef struct pthread_condattr_t:
-        pass
-    int pthread_create(pthread_t *thread, const void *attributes, void *(*run)(void *) noexcept nogil, void *argument)
     int pthread_join(pthread_t thread, void **result)
     int pthread_mutex_init(pthread_mutex_t *mutex, const void *attributes)
     int pthread_mutex_destroy(pthread_mutex_t *mutex)
     int pthread_mutex_lock(pthread_mutex_t *mutex)
     int pthread_mutex_unlock(pthread_mutex_t *mutex)
-    int pthread_condattr_init(pthread_condattr_t *attributes)
-    int pthread_condattr_setclock(pthread_condattr_t *attributes, int clock)
-    int pthread_condattr_destroy(pthread_condattr_t *attributes)
-    int pthread_cond_init(pthread_cond_t *condition, const pthread_condattr_t *attributes)
     int pthread_cond_destroy(pthread_cond_t *condition)
     int pthread_cond_wait(pthread_cond_t *condition, pthread_mutex_t *lock)
-    int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *lock, const timespec *until)
     int pthread_cond_signal(pthread_cond_t *condition)
     int pthread_cond_broadcast(pthread_cond_t *condition)
-    int pthread_sigmask(int how, const sigset_t *set, sigset_t *old)
-
-cdef extern from "<signal.h>" nogil:
-    ctypedef struct sigset_t:
-        pass
-    int sigfillset(sigset_t *signals)
-    enum:
-        SIG_SETMASK
 
 cdef extern from "<time.h>" nogil:
     ctypedef struct timespec:
@@ -57,3 +41,18 @@ cdef extern from "<fcntl.h>" nogil:
         O_RDONLY
         F_DUPFD_CLOEXEC
     int fcntl(int fd, int command, int argument)
+
+cdef extern from "system.h" nogil:
+    const bint SYSTEM_LINUX
+    int getentropy(void *bytes, size_t size)
+    int system_sync(int fd)
+    int system_sync_data(int fd)
+    int system_allocate(int fd, int64_t size)
+    void system_forget_cached(int fd)
+    int system_anonymous_file()
+    timespec seconds_from_now(double seconds)
+    void condition_init(pthread_cond_t *condition)
+    int condition_wait_until(pthread_cond_t *condition, pthread_mutex_t *lock, const timespec *until)
+    int system_thread_start(pthread_t *thread, void *(*run)(void *) noexcept nogil, void *argument)
+    void system_thread_name(pthread_t thread, const char *name)
+    uint64_t system_resident_bytes()

@@ -220,6 +220,16 @@ def test_command_ends_with_its_holder(
             assert holder.process.wait(PATIENCE) == 75
 
 
+def test_command_ends_with_its_supervisor(cluster: ProcessCluster, tmp_path: Path) -> None:
+    command = ("sh", "-c", "echo $PPID $$; exec sleep 1000")
+    with Command("lock", "guarded", "--json", "--", *command, cwd=tmp_path, QUORATE_URL=cluster.url) as holder:
+        supervisor, process = process_ids(holder)
+        if not any('"started"' in line for line in holder.seen):
+            holder.event("started")
+        os.kill(supervisor, signal.SIGKILL)
+        until(lambda: have_ended([process]))
+
+
 def test_elected_command_publishes_its_value(cluster: ProcessCluster, client: quorate.Client, tmp_path: Path) -> None:
     with Command(
         "elect", "boss", "--json", "--value", "me", "--", *SLEEP, cwd=tmp_path, QUORATE_URL=cluster.url

@@ -33,6 +33,7 @@ from client.fake import (
     cluster_of_fakes,
 )
 from node.clusters import free_sockets, until
+from quorate._system import USES_LINUX
 from quorate.client._client import NativeClient
 from quorate.engine._engine import PendingReply
 from quorate.errors import (
@@ -632,6 +633,7 @@ def test_ctrl_c_interrupts_a_wait(nodes: list[FakeNode]) -> None:
         assert process.communicate(timeout=60)[0] == "interrupted\n"
 
 
+@pytest.mark.skipif(not USES_LINUX, reason="other builds do not name threads")
 def test_native_thread_has_a_name_and_blocks_signals(nodes: list[FakeNode], remote: NativeClient) -> None:
     names = {}
     for task in Path("/proc/self/task").iterdir():

@@ -10,6 +10,7 @@ import os
 import struct
 import sys
 
+from quorate._system import USES_LINUX
 from quorate.client._client import NativeClient
 from quorate.node._node import own_birth
 from quorate.store import commands
@@ -18,7 +19,7 @@ from quorate.store.views import Result
 
 def main() -> None:
     address, ttl = sys.argv[1:]
-    assert own_birth() or sys.platform != "linux"
+    assert own_birth() or not USES_LINUX
     with NativeClient(address, follow=False) as remote:
         opening = commands.session_open(os.urandom(16), int(float(ttl) * 1000))
         result = Result.decode(remote.propose(opening, 20.0).wait()[1] or b"")

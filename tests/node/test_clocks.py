@@ -18,7 +18,7 @@ from quorate.node._node import poller_kind
 
 SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 SOURCES = sorted([*SOURCE.rglob("*.pyx"), *SOURCE.rglob("*.pxi")])
-WAITING = [path for path in SOURCES if "pthread_cond_timedwait(" in path.read_text(encoding="utf-8")]
+WAITING = [path for path in SOURCES if "condition_wait_until(" in path.read_text(encoding="utf-8")]
 
 
 @pytest.mark.parametrize("path", WAITING, ids=lambda path: path.name)
@@ -29,8 +29,7 @@ def test_timed_waits_do_not_use_the_wall_clock(path: Path) -> None:
 @pytest.mark.skipif(not WAITING, reason="the sources are not installed")
 def test_sources_with_timed_waits_are_found() -> None:
     assert {"snapshot_files.pxi", "wal.pxi"} <= {path.name for path in WAITING}
-    declarations = [path.read_text(encoding="utf-8") for path in (SOURCE / "engine").glob("*.px*")]
-    assert any("setclock(&attributes, CLOCK_MONOTONIC)" in text for text in declarations)
+    assert "setclock(&attributes, CLOCK_MONOTONIC)" in (SOURCE.parents[1] / "csrc/system.h").read_text(encoding="utf-8")
 
 
 def boot_time_timers() -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from node.clusters import PATIENT, Cluster, free_sockets, members_of, until
+from node.clusters import PATIENT, WATCHES_PROCESSES, Cluster, free_sockets, members_of, until
 from node.fake_member import GOODBYE, FakeMember
 from quorate.engine._engine import PendingReply
 from quorate.errors import ConnectionLost, NodeFailed, NoQuorum, QuorateError, RequestTimeout
@@ -144,7 +144,7 @@ with NativeClient(sys.argv[1], follow=False) as remote:
 """
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system does not report the end of a process")
+@pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not report the end of a process")
 def test_refusal_is_not_taken_for_a_session_with_the_same_number() -> None:
     """A refusal has the limit's value where an opening has the session's number, which may be another session's."""
     with Cluster(1) as cluster:

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from node.client_wire import WireClient, client_hello
-from node.clusters import PATIENT, STORE_VERSION, Cluster, free_sockets, members_of, until
+from node.clusters import PATIENT, STORE_VERSION, WATCHES_PROCESSES, Cluster, free_sockets, members_of, until
 from node.test_processes import Process
+from quorate._system import USES_LINUX
 from quorate.engine._engine import PendingReply
 from quorate.errors import (
     ConnectionLost,
@@ -319,7 +320,17 @@ class Holder:
             pipe.close()
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system does not tell of the end of a process")
+def test_session_of_a_killed_process_ends_on_every_system() -> None:
+    """Without process handles, it ends with its lease."""
+    with Cluster(1) as cluster:
+        node = cluster.leader()
+        with Holder(str(node.first_members[1][1]), ttl=3.0) as holder:
+            holder.kill()
+            until(lambda: has_ended(node, holder.session), PATIENCE)
+        assert USES_LINUX or node.status()["renewals"]["process_exits"] == 0
+
+
+@pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not tell of the end of a process")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_sessions_of_a_killed_process_end_at_once(role: str) -> None:
     with Cluster() as cluster:
@@ -348,7 +359,7 @@ def test_sessions_of_a_killed_process_end_at_once(role: str) -> None:
             until(lambda: has_ended(node, other.session), PATIENCE)
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system does not tell of the end of a process")
+@pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not tell of the end of a process")
 def test_sessions_of_a_killed_process_behind_a_unix_socket_end_too(tmp_path: Path) -> None:
     address = f"unix:{tmp_path}/s"
     with NativeNode("a", 1, {1: ("a", address)}, durability="memory") as node:
@@ -360,7 +371,7 @@ def test_sessions_of_a_killed_process_behind_a_unix_socket_end_too(tmp_path: Pat
         until(lambda: node.status()["renewals"]["process_exits"] == 1)
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system does not tell of the end of a process")
+@pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not tell of the end of a process")
 def test_process_id_that_cannot_be_the_clients_is_ignored() -> None:
     with Cluster(1) as cluster:
         node = cluster.leader()

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate._system import USES_LINUX
 from node.clusters import PATIENT
 from quorate.client.flow import run
 from quorate.errors import LockLost, NoQuorum, QuorateError, Rejected
@@ -89,7 +90,8 @@ def test_stopped_holder_loses_its_lock_and_cannot_write(
 
 
 def test_lock_of_a_killed_process_is_free_at_once(cluster: ProcessCluster, client: quorate.Client) -> None:
-    with holder("threads", cluster.url, "killed", 600.0) as process:
+    """Other builds have no process handles, so the lock is free only after its lease."""
+    with holder("threads", cluster.url, "killed", 600.0 if USES_LINUX else 5.0) as process:
         token = int(line(process))
         lock = client.lock("killed")
         assert not lock.acquire(0)

@@ -13,6 +13,7 @@ from storage_support import SMALL
 
 import quorate
 from quorate import ConfigError, InvalidArgument, StorageError
+from quorate._system import exchange_names
 from quorate.cli import main
 from quorate.raft.types import Configuration
 from quorate.storage import DataDirectory, Storage
@@ -262,7 +263,7 @@ def test_interrupted_recovery_can_be_repeated(tmp_path: Path, monkeypatch: pytes
         rename(source, target)
 
     if not exchanged:
-        monkeypatch.setattr("quorate.storage.offline._exchange", lambda one, other: False)
+        monkeypatch.setattr("quorate.storage.offline.exchange_names", lambda one, other: False)
     elif not _exchange_works(tmp_path):
         pytest.skip("this system cannot exchange two names in one step")
     monkeypatch.setattr("quorate.storage.offline.os.rename", crash)
@@ -285,11 +286,9 @@ def test_interrupted_recovery_can_be_repeated(tmp_path: Path, monkeypatch: pytes
 
 
 def _exchange_works(path: Path) -> bool:
-    from quorate.storage.offline import _exchange
-
     (path / "one").mkdir()
     (path / "other").mkdir()
-    return _exchange(path / "one", path / "other")
+    return exchange_names(path / "one", path / "other")
 
 
 @pytest.mark.parametrize("crash_at", range(6))

@@ -405,7 +405,7 @@ cdef class NativeClient:
                 pthread_mutex_lock(&self.loop.lock)
                 unchanged = self.is_current(term, leader)
                 if unchanged:
-                    pthread_cond_timedwait(&self.loop.changed, &self.loop.lock, &until)
+                    condition_wait_until(&self.loop.changed, &self.loop.lock, &until)
                     unchanged = self.is_current(term, leader)
                 pthread_mutex_unlock(&self.loop.lock)
             PyErr_CheckSignals()

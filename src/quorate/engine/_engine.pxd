@@ -120,26 +120,6 @@ cdef void failure_keep(void *owner) noexcept nogil
 cdef object failure_of(void *owner)
 cdef int failure_forget(void *owner) except -1
 
-
-cdef inline void condition_init(pthread_cond_t *condition) noexcept nogil:
-    """Initialize a condition for the times of `seconds_from_now`, which do not jump when the clock is set."""
-    cdef pthread_condattr_t attributes
-    pthread_condattr_init(&attributes)
-    pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC)
-    pthread_cond_init(condition, &attributes)
-    pthread_condattr_destroy(&attributes)
-
-
-cdef inline timespec seconds_from_now(double seconds) noexcept nogil:
-    cdef timespec until
-    clock_gettime(CLOCK_MONOTONIC, &until)
-    until.tv_sec += <long> seconds
-    until.tv_nsec += <long> ((seconds - <long> seconds) * 1e9)
-    if until.tv_nsec >= 1000000000:
-        until.tv_nsec -= 1000000000
-        until.tv_sec += 1
-    return until
-
 # connection.pxi: the output of a connection
 
 # What every kind of connection has.

@@ -47,11 +47,7 @@ from quorate.errors import (
     RequestTimeout,
     SessionLost,
 )
-from quorate.storage.descriptors import above_standard
-
-cdef extern from "<sys/random.h>" nogil:
-    int getentropy(void *bytes, size_t size)
-
+from quorate.storage.descriptors import open_notifier
 
 include "threads.pxi"            # native threads, and exceptions that end them
 include "connection.pxi"         # the output of a connection

@@ -58,12 +58,7 @@ cdef class Completions:
         self.answered = new CompletionList()
         self.answered.references = 1
         self.answered.fd = self.answered.write_fd = -1
-        if hasattr(os, "eventfd"):
-            self.answered.fd = self.answered.write_fd = above_standard(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
-        else:
-            self.answered.fd, self.answered.write_fd = [above_standard(fd) for fd in os.pipe()]
-            os.set_blocking(self.answered.fd, False)
-            os.set_blocking(self.answered.write_fd, False)
+        self.answered.fd, self.answered.write_fd = open_notifier()
 
     def __dealloc__(self):
         if self.answered != NULL:

@@ -50,7 +50,7 @@ cdef void event_queue_take(EventQueue *queue, double seconds, deque[QueuedEvent]
     pthread_mutex_lock(&queue.lock)
     queue.has_reader = True
     while queue.events.empty():
-        if pthread_cond_timedwait(&queue.changed, &queue.lock, &until) != 0:
+        if condition_wait_until(&queue.changed, &queue.lock, &until) != 0:
             break
     queue.events.swap(events[0])
     overflow[0] = queue.overflow

@@ -150,7 +150,7 @@ cdef uint8_t request_wait(Request *request, double seconds) noexcept nogil:
     cdef uint8_t outcome
     pthread_mutex_lock(&request.lock)
     while request.outcome == OUTCOME_PENDING:
-        if pthread_cond_timedwait(&request.answered, &request.lock, &until) != 0:
+        if condition_wait_until(&request.answered, &request.lock, &until) != 0:
             break
     outcome = request.outcome
     pthread_mutex_unlock(&request.lock)

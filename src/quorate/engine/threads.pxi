@@ -17,14 +17,8 @@ cdef extern from "Python.h" nogil:
 cdef extern from *:
     """
     static inline int in_main_interpreter(void) { return PyInterpreterState_Get() == PyInterpreterState_Main(); }
-    #if defined(__linux__)
-    #define name_thread(thread, name) pthread_setname_np(thread, name)
-    #else
-    #define name_thread(thread, name) ((void)0)
-    #endif
     """
     int in_main_interpreter()
-    void name_thread(pthread_t thread, const char *name) noexcept nogil
 
 cdef struct ThreadStart:
     void (*run)(void *owner) noexcept nogil
@@ -62,23 +56,17 @@ cdef void *thread_main(void *context) noexcept nogil:
 
 cdef int thread_start(pthread_t *thread, void (*run)(void *owner) noexcept nogil, void *owner, const char *name) except -1:
     cdef ThreadStart *start
-    cdef sigset_t all_signals
-    cdef sigset_t previous
     cdef int result
     start = <ThreadStart *> malloc(sizeof(ThreadStart))
     if start == NULL:
         raise MemoryError
     start.run = run
     start.owner = owner
-    # The thread inherits the mask. Signals are for Python's threads.
-    sigfillset(&all_signals)
-    pthread_sigmask(SIG_SETMASK, &all_signals, &previous)
-    result = pthread_create(thread, NULL, thread_main, start)
-    pthread_sigmask(SIG_SETMASK, &previous, NULL)
+    result = system_thread_start(thread, thread_main, start)
     if result:
         free(start)
         raise OSError(result, f"cannot start the thread {name.decode()}")
-    name_thread(thread[0], name)
+    system_thread_name(thread[0], name)
     return 0
 
 

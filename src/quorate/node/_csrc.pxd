@@ -94,21 +94,3 @@ cdef extern from "descriptor.h" nogil:
 
 cdef extern from "utf8.h" nogil:
     int utf8_valid(const uint8_t *at, size_t length)
-
-cdef extern from "<unistd.h>" nogil:
-    int _SC_PAGESIZE
-    long sysconf(int name)
-
-cdef extern from *:
-    """
-    #include <fcntl.h>
-    /* What was just written is read back from the disk, not from the memory of the system. */
-    static inline void forget_cached(int fd) {
-    #if defined(POSIX_FADV_DONTNEED)
-        posix_fadvise(fd, 0, 0, POSIX_FADV_DONTNEED);
-    #else
-        (void)fd;
-    #endif
-    }
-    """
-    void forget_cached(int fd) noexcept nogil

@@ -17,7 +17,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from cython.operator cimport dereference, postincrement, preincrement
 from libc.errno cimport EAGAIN, EBADMSG, EINVAL, EMFILE, ENFILE, ENOBUFS, ENOMEM
-from libc.stdio cimport FILE, fclose, fopen, fscanf, snprintf
+from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset, strlen
 from libcpp.utility cimport move, pair

@@ -450,7 +450,7 @@ cdef class NodeRun:
                 pthread_mutex_lock(&self.loop.shared.lock)
                 changed = not is_same_leadership(self.loop, role, term, leader)
                 if not changed:
-                    pthread_cond_timedwait(&self.loop.shared.changed, &self.loop.shared.lock, &until)
+                    condition_wait_until(&self.loop.shared.changed, &self.loop.shared.lock, &until)
                     changed = not is_same_leadership(self.loop, role, term, leader)
                 pthread_mutex_unlock(&self.loop.shared.lock)
             PyErr_CheckSignals()
@@ -505,7 +505,9 @@ cdef class NodeRun:
             "renewals": {"renewed": stats.renewed, "rounds": stats.renewal_rounds, "expired": stats.expired,
                          "process_exits": stats.process_exits, "processes": stats.processes, "pauses": stats.pauses},
             "snapshot": snapshots_status(self.loop),
-            "memory": {"resident": resident_bytes() or None, "log_bytes": stats.log_bytes, "log_entries": stats.log_entries},
+            "memory": {
+                "resident": system_resident_bytes() or None, "log_bytes": stats.log_bytes, "log_entries": stats.log_entries,
+            },
             "turns": stats.turns,
             "steps": stats.steps,
         }

@@ -29,7 +29,7 @@ from quorate.node.joining import learn
 from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
-from quorate.storage.descriptors import above_standard, socket_above_standard
+from quorate.storage.descriptors import open_notifier, socket_above_standard
 from quorate.store import Reader
 from quorate.store.views import Result
 from quorate.version import __version__
@@ -191,7 +191,7 @@ class NativeNode:
                 f"{self._secret.path} contains a grant, which is for clients; a node needs the secret of the cluster"
             )
         with contextlib.ExitStack() as undo:
-            notify = _notifier()
+            notify = open_notifier()
             for descriptor in set(notify):
                 undo.callback(os.close, descriptor)
             listeners = [] if self._listen is None else [undo.enter_context(self._listener())]
@@ -489,17 +489,6 @@ def _seconds(timeout: float) -> float:
     if not 0 <= timeout < 1e9:
         raise InvalidArgument(f"invalid timeout {timeout!r}: expected a finite number of seconds, at least 0")
     return float(timeout)
-
-
-def _notifier() -> tuple[int, int]:
-    """Return (reading end, writing end): an eventfd if the system has it, else a pipe."""
-    if hasattr(os, "eventfd"):
-        descriptor = above_standard(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
-        return descriptor, descriptor
-    reading, writing = (above_standard(end) for end in os.pipe())
-    os.set_blocking(reading, False)
-    os.set_blocking(writing, False)
-    return reading, writing
 
 
 def _address_of(listener: socket.socket) -> str:

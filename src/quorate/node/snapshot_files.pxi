@@ -100,7 +100,7 @@ cdef FileReader *open_sealed_file(Snapshots *snapshots, SnapshotJob *job, FileWr
     """Return a reader for a file that has no name yet. NULL: the job has failed."""
     cdef FileReader *reader = file_reader_new(snapshots.faults)
     cdef int result
-    forget_cached(file.fd)
+    system_forget_cached(file.fd)
     result = reader_open(reader, fcntl(file.fd, F_DUPFD_CLOEXEC, 3))
     if result == 0 and (reader.content != job.size or reader.index != job.index or reader.term != job.term):
         result = -EBADMSG
@@ -400,9 +400,8 @@ cdef SnapshotJob *next_job(SnapshotWorker *worker) noexcept nogil:
         if worker.readers.empty():
             pthread_cond_wait(&worker.has_work, &worker.lock)
             continue
-        clock_gettime(CLOCK_MONOTONIC, &until)
-        until.tv_sec += READER_IDLE_SECONDS
-        if pthread_cond_timedwait(&worker.has_work, &worker.lock, &until) != 0:
+        until = seconds_from_now(READER_IDLE_SECONDS)
+        if condition_wait_until(&worker.has_work, &worker.lock, &until) != 0:
             close_readers(worker)
     if not flag_get(&worker.stopping):
         job = worker.jobs.front()

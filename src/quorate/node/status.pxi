@@ -66,18 +66,6 @@ cdef int put_followers(sink *out, Loop *loop) except -1 nogil:
     return count
 
 
-cdef uint64_t resident_bytes() noexcept nogil:
-    """Return the memory that this process occupies; 0 if the system does not report it."""
-    cdef unsigned long long pages = 0
-    cdef FILE *file = fopen("/proc/self/statm", "r")
-    if file == NULL:
-        return 0
-    if fscanf(file, "%*u %llu", &pages) != 1:
-        pages = 0
-    fclose(file)
-    return pages * <uint64_t>sysconf(_SC_PAGESIZE)
-
-
 cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     """Write the answer to REQUEST_STATUS: numbers, then texts. A dot in a name means that the number belongs to a group."""
     cdef size_t start = out.length
@@ -109,7 +97,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"disk.sync_max_us", disk.sync_max_us)
     count += put_number(out, b"disk.sync_p50_us", disk.sync_p50_us)
     count += put_number(out, b"disk.sync_p99_us", disk.sync_p99_us)
-    count += put_number(out, b"memory.resident", resident_bytes())
+    count += put_number(out, b"memory.resident", system_resident_bytes())
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
     count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.snapshot_index)
     count += put_followers(out, loop)

@@ -8,25 +8,6 @@ Every chunk is a record in one chain of checksums, and its offset follows from i
 still check each chunk, and a writer can continue an unfinished file after its last complete chunk.
 """
 
-cdef extern from *:
-    """
-    #include <fcntl.h>
-    #include <stdlib.h>
-    #include <unistd.h>
-    #if defined(__linux__)
-    #include <sys/mman.h>
-    static int anonymous_file(void) { return descriptor_above_standard(memfd_create("quorate-snapshot", MFD_CLOEXEC)); }
-    #else
-    static int anonymous_file(void) {
-        char name[] = "/tmp/quorate-XXXXXX";
-        int fd = mkstemp(name);
-        if (fd >= 0) { unlink(name); fcntl(fd, F_SETFD, FD_CLOEXEC); }
-        return fd;
-    }
-    #endif
-    """
-    int anonymous_file() noexcept nogil
-
 cdef enum:
     SYNC_EVERY = 16777216  # bytes; a single sync at the end of a large snapshot would delay the log
 
@@ -102,7 +83,7 @@ cdef int writer_begin(Writer *writer, const snapshot_head *head, uint64_t term, 
     cdef int result
     if allocate_chunk(writer, head.chunk_bytes) < 0:
         return -ENOMEM
-    writer.fd = anonymous_file() if writer.memory else io_open(writer.faults, writer.path.c_str(), O_RDWR | O_CREAT | O_TRUNC)
+    writer.fd = system_anonymous_file() if writer.memory else io_open(writer.faults, writer.path.c_str(), O_RDWR | O_CREAT | O_TRUNC)
     if writer.fd < 0:
         return writer_failed(writer, -errno if writer.memory else writer.fd, b"creating the snapshot")
     bytes = <uint8_t *>malloc(size + length)

@@ -11,7 +11,9 @@ import os
 import socket
 from typing import Final
 
-__all__ = ["above_standard", "socket_above_standard"]
+from quorate._system import HAS_EVENTFD
+
+__all__ = ["above_standard", "open_notifier", "socket_above_standard"]
 
 STANDARD_ERROR: Final = 2
 
@@ -24,6 +26,17 @@ def above_standard(descriptor: int) -> int:
         return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, STANDARD_ERROR + 1)
     finally:
         os.close(descriptor)
+
+
+def open_notifier() -> tuple[int, int]:
+    """Return non-blocking descriptors to read and to write wake-ups: an eventfd if the system has it, else a pipe."""
+    if HAS_EVENTFD:
+        descriptor = above_standard(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
+        return descriptor, descriptor
+    reading, writing = (above_standard(end) for end in os.pipe())
+    os.set_blocking(reading, False)
+    os.set_blocking(writing, False)
+    return reading, writing
 
 
 def socket_above_standard(opened: socket.socket) -> socket.socket:

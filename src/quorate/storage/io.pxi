@@ -11,13 +11,10 @@ cdef extern from "descriptor.h" nogil:
 
 cdef extern from "<fcntl.h>" nogil:
     int c_open "open"(const char *path, int flags, int mode)
-    int c_fallocate "posix_fallocate"(int fd, int64_t offset, int64_t length)
 
 
 cdef extern from "<unistd.h>" nogil:
     int64_t c_pread "pread"(int fd, void *out, size_t size, int64_t offset)
-    int c_fdatasync "fdatasync"(int fd)
-    int c_fsync "fsync"(int fd)
     int c_unlink "unlink"(const char *path)
     int c_ftruncate "ftruncate"(int fd, int64_t size)
     int64_t c_lseek "lseek"(int fd, int64_t offset, int whence)
@@ -215,13 +212,13 @@ cdef int io_write_bytes(FaultTable *faults, int fd, const void *bytes, uint64_t 
 
 
 cdef int io_sync(FaultTable *faults, int fd) noexcept nogil:
-    """Call fdatasync. Never repeat it after a failure: the kernel may have dropped the data and report success."""
+    """Sync the data. Never repeat it after a failure: the kernel may have dropped the data and report success."""
     cdef int error
     if faults != NULL:
         error = apply_faults_at(faults, OP_SYNC, fd, NULL)
         if error:
             return error
-    while c_fdatasync(fd) != 0:
+    while system_sync_data(fd) != 0:
         if errno != EINTR:
             return -errno
     if faults != NULL:
@@ -235,7 +232,7 @@ cdef int io_fsync(FaultTable *faults, int fd) noexcept nogil:
         error = apply_faults_at(faults, OP_FSYNC, fd, NULL)
         if error:
             return error
-    while c_fsync(fd) != 0:
+    while system_sync(fd) != 0:
         if errno != EINTR:
             return -errno
     if faults != NULL:
@@ -281,7 +278,7 @@ cdef int io_allocate(FaultTable *faults, int fd, uint64_t size) noexcept nogil:
     while True:
         error = apply_faults_at(faults, OP_ALLOCATE, fd, NULL) if faults != NULL else 0
         if error == 0:
-            error = -c_fallocate(fd, 0, <int64_t>size)
+            error = -system_allocate(fd, <int64_t>size)
         if error != -EINTR:
             return 0 if error == -EOPNOTSUPP else error
 
@@ -312,7 +309,7 @@ cdef int io_sync_directory(FaultTable *faults, const char *path, int held) noexc
         fd = descriptor_above_standard(c_open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC, 0))
         if fd < 0:
             return -errno
-    error = 0 if c_fsync(fd) == 0 else -errno
+    error = 0 if system_sync(fd) == 0 else -errno
     if held < 0:
         c_close(fd)
     if faults != NULL and not error:

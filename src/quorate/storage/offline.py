@@ -7,7 +7,6 @@ that it reads: a recovery builds a new one beside it, and keeps the old one unde
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import secrets
 import shutil
@@ -18,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from quorate._system import exchange_names
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.storage._storage import Log, Replayed, open_reader, replay, sync_directory
 from quorate.storage.directory import DataDirectory, Identity
@@ -415,16 +415,6 @@ def _put_aside(old: Path, fresh: Path) -> None:
         shutil.rmtree(fresh)
 
 
-def _exchange(one: Path, other: Path) -> bool:
-    """Exchange two names in one step. Returns False if the system cannot."""
-    try:
-        call = ctypes.CDLL(None).renameat2
-    except (AttributeError, OSError, TypeError):
-        return False
-    here, exchange = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
-    return bool(call(here, os.fsencode(one), here, os.fsencode(other), exchange) == 0)
-
-
 def _exchange_content(volume: Path, fresh: Path, kept: Path) -> None:
     """Move the content of ``fresh`` into ``volume``, and the old content into ``kept``. Both are folders of the volume.
 
@@ -537,7 +527,7 @@ def recover(
         storage.log.close()  # its preallocator uses paths that will belong to another directory
         if is_volume:
             _exchange_content(old, fresh, kept)
-        elif _exchange(old, fresh):
+        elif exchange_names(old, fresh):
             sync_directory(str(old.parent))
             os.rename(fresh, kept)
         else:

@@ -151,7 +151,7 @@ cdef cbool try_again(Wal *wal, int result) noexcept nogil:
     cdef cbool again
     if result != -ENOSPC and result != -EDQUOT:
         return False
-    deadline_after(&until, RETRY_SECONDS)
+    until = seconds_from_now(RETRY_SECONDS)
     pthread_mutex_lock(&wal.lock)
     if wal.running and not wal.blocked:
         wal.blocked = True
@@ -159,7 +159,7 @@ cdef cbool try_again(Wal *wal, int result) noexcept nogil:
         notify(wal)
         pthread_mutex_lock(&wal.lock)
     while wal.running and not wal.stopping:
-        if pthread_cond_timedwait(&wal.writer_wakeup, &wal.lock, &until) != 0:
+        if condition_wait_until(&wal.writer_wakeup, &wal.lock, &until) != 0:
             break
     again = wal.running and not wal.stopping
     pthread_mutex_unlock(&wal.lock)

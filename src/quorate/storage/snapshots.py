@@ -13,6 +13,7 @@ import secrets
 from dataclasses import replace
 from typing import BinaryIO, Final
 
+from quorate._system import forget_cached
 from quorate.errors import InvalidArgument, StorageError
 from quorate.storage._storage import (
     Faults,
@@ -140,8 +141,7 @@ class Snapshots:
             self._in_memory = (meta, kept)
             return None
         path = self._path(meta.index, meta.term, "snap")
-        if hasattr(os, "posix_fadvise"):  # drop the kernel's copy, so that the disk is read
-            os.posix_fadvise(writer.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        forget_cached(writer.descriptor)
         with open_reader(path, faults=self.faults) as reader:
             reader.prove()
         with contextlib.suppress(StorageError):  # the new snapshot is good; the next one tries again

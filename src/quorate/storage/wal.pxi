@@ -25,7 +25,6 @@ cdef enum:
 
 cdef Wal *wal_new() except NULL:
     cdef Wal *wal = new Wal()
-    cdef pthread_condattr_t attributes
     wal.scratch = <uint8_t *>malloc(SCRATCH_BYTES)
     wal.parts = <iovec *>malloc(SCRATCH_PARTS * sizeof(iovec))
     wal.writing = <iovec *>malloc(SCRATCH_PARTS * sizeof(iovec))
@@ -38,12 +37,9 @@ cdef Wal *wal_new() except NULL:
         del wal
         raise MemoryError
     pthread_mutex_init(&wal.lock, NULL)
-    pthread_condattr_init(&attributes)
-    pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC)
-    pthread_cond_init(&wal.writer_wakeup, &attributes)
-    pthread_cond_init(&wal.preallocator_wakeup, &attributes)
-    pthread_cond_init(&wal.progress, &attributes)
-    pthread_condattr_destroy(&attributes)
+    condition_init(&wal.writer_wakeup)
+    condition_init(&wal.preallocator_wakeup)
+    condition_init(&wal.progress)
     wal.faults = NULL
     wal.memory = False
     wal.sync = True
@@ -285,25 +281,15 @@ cdef void wal_stats(Wal *wal, WalStats *out) noexcept nogil:
 
 cdef int wal_wait(Wal *wal, uint64_t ticket, double seconds) noexcept nogil:
     """Wait for a ticket. Return 1 if it is durable, -1 if the log has failed, 0 if the time is over."""
-    cdef timespec until
+    cdef timespec until = seconds_from_now(seconds)
     cdef int answer
-    deadline_after(&until, seconds)
     pthread_mutex_lock(&wal.lock)
     while wal.completion.ticket < ticket and wal.error == 0:
-        if pthread_cond_timedwait(&wal.progress, &wal.lock, &until) != 0:
+        if condition_wait_until(&wal.progress, &wal.lock, &until) != 0:
             break
     answer = 1 if wal.completion.ticket >= ticket else -1 if wal.error else 0
     pthread_mutex_unlock(&wal.lock)
     return answer
-
-
-cdef void deadline_after(timespec *until, double seconds) noexcept nogil:
-    clock_gettime(CLOCK_MONOTONIC, until)
-    until.tv_sec += <long>seconds
-    until.tv_nsec += <long>((seconds - <long>seconds) * 1e9)
-    if until.tv_nsec >= 1000000000:
-        until.tv_nsec -= 1000000000
-        until.tv_sec += 1
 
 
 # The writer ---------------------------------------------------------------------------------------------------------
@@ -480,8 +466,8 @@ cdef void *run_preallocator(void *context) noexcept nogil:
             notify(wal)
             pthread_mutex_lock(&wal.lock)
         if (removed < 0 or built < 0) and not wal.stopping:
-            deadline_after(&until, RETRY_SECONDS)
-            pthread_cond_timedwait(&wal.preallocator_wakeup, &wal.lock, &until)
+            until = seconds_from_now(RETRY_SECONDS)
+            condition_wait_until(&wal.preallocator_wakeup, &wal.lock, &until)
     pthread_mutex_unlock(&wal.lock)
     return NULL
 
@@ -491,8 +477,6 @@ cdef void *run_preallocator(void *context) noexcept nogil:
 
 cdef int wal_start(Wal *wal) except -1:
     """Start the threads. The active segment must be open, with the cursor after its last record."""
-    cdef sigset_t everything
-    cdef sigset_t before
     cdef int result
     wal.running = True
     if wal.memory:
@@ -502,14 +486,11 @@ cdef int wal_start(Wal *wal) except -1:
     wal.entries.reserve(QUEUE_ENTRIES)
     wal.working_entries.reserve(QUEUE_ENTRIES)
     wal.active_left = wal.identity.segment_bytes - SEAL_BYTES - wal.cursor.offset
-    sigfillset(&everything)
-    pthread_sigmask(SIG_SETMASK, &everything, &before)
-    result = pthread_create(&wal.writer, NULL, run_writer, wal)
+    result = system_thread_start(&wal.writer, run_writer, wal)
     if result == 0:
-        result = pthread_create(&wal.preallocator, NULL, run_preallocator, wal)
+        result = system_thread_start(&wal.preallocator, run_preallocator, wal)
         if result != 0:
             stop_thread(wal, wal.writer)
-    pthread_sigmask(SIG_SETMASK, &before, NULL)
     if result != 0:
         wal.running = False
         raise RuntimeError(f"cannot start a thread of the log: errno {result}")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import final
 
+from quorate._system import sync_file
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.storage._storage import sync_directory
 
@@ -50,7 +51,7 @@ def whole_file(
             with written.open("rb") as file:
                 with contextlib.suppress(PermissionError):  # FAT has no modes
                     os.fchmod(file.fileno(), mode)
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             termination.postpone()
             if replace:
                 os.replace(written, target)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
-from quorate.engine import parent
+from quorate import _system
 from quorate.engine.python import python_module
 from quorate.errors import NodeFailed, QuorateError, RequestTimeout
 
@@ -36,8 +36,8 @@ Message = dict[str, Any]
 
 
 def die_with_parent() -> None:
-    """Let the kernel kill this process when the test that started it ends."""
-    parent.die_with_parent(int(os.environ.get(PARENT, "-1")))
+    """Have this process killed when the test that started it ends."""
+    _system.die_with_parent(int(os.environ.get(PARENT, "-1")))
 
 
 def send_reply(reply: Message) -> None:
@@ -81,13 +81,21 @@ class Child:
         self.process: subprocess.Popen[bytes] | None = None
         self.paused = False
         self._module = module
+        self._guard: _system.ChildGuard | None = None
         self._buffer = b""
         self._replies_due = 0
 
     @property
     def running(self) -> bool:
         """Whether there is a process. It may be paused."""
-        return self.process is not None and self.process.poll() is None
+        if self.process is not None and self.process.poll() is None:
+            return True
+        self._release_guard()
+        return False
+
+    def _release_guard(self) -> None:
+        if self._guard is not None:
+            self._guard.release()
 
     def start(self, settings: Message, *, environment: Mapping[str, str] = {}, errors: IO[bytes] | None = None) -> None:
         """Start the process, with the settings as its first request. Standard error goes to the file ``errors``."""
@@ -103,6 +111,8 @@ class Child:
             bufsize=0,
             start_new_session=True,  # Ctrl-C in the terminal must not reach it
         )
+        self._release_guard()
+        self._guard = _system.ChildGuard(self.process.pid)
         self.send(settings)
 
     def send(self, request: Message) -> None:
@@ -191,4 +201,5 @@ class Child:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+        self._release_guard()
         self.process, self.paused = None, False

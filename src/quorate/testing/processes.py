@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._system import keep_port
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, RequestTimeout
 from quorate.testing.child_process import Child
@@ -24,15 +25,8 @@ LETTERS: Final = "abcdefghijklmnopqrstuvwxyz"
 
 
 def reserve_port() -> socket.socket:
-    """Return a socket that keeps a free port of this machine reserved for a node.
-
-    The socket is bound but does not listen, so no other program is given the port. The node can bind it all the same,
-    because both set SO_REUSEADDR.
-    """
-    port = socket.socket()
-    port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    port.bind(("127.0.0.1", 0))
-    return port
+    """Return a socket that keeps a free port of this machine reserved. A node can listen on it all the same."""
+    return keep_port("127.0.0.1")
 
 
 @final

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
+from quorate._system import TCP_KEEPIDLE
+
 __all__ = ["Listener", "Visitor"]
 
 CONNECTIONS_MAX: Final = 10_000
@@ -36,7 +38,7 @@ crowd, so it has to move quickly."""
 BACKLOG: Final = 4096
 ACCEPTS_PER_PASS: Final = 16
 """Limited so that a flood leaves time for calls, and for the greetings of the sockets before it."""
-KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
+KEEPALIVE: Final = {TCP_KEEPIDLE: 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
 """The idle connection of a machine that has vanished gives up its place after two minutes."""
 
 
@@ -158,6 +160,9 @@ class Listener:
                     self._dismiss(stranger, "it has not greeted, and its place is needed")
                 self._pause(CROWD_GRACE_SECONDS)
                 return
+            if not address:  # macOS also returns a connection that its peer has already reset
+                accepted.close()
+                continue
             if replaced is not None:
                 self._replaced_at = loop.time()
                 self._dismiss(replaced, "it has not greeted, and its place is needed")

@@ -21,6 +21,7 @@ from typing import Any, Final
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
+from quorate._system import sync_file
 from quorate.api import op
 from quorate.api.client import Client
 from quorate.api.connect import connect
@@ -191,13 +192,13 @@ def _disk_probe(directory: Path) -> Iterator[Step]:
     with tempfile.TemporaryFile(dir=directory, prefix=".quorate-bench-") as file:
         file.write(bytes(RECORD_BYTES * PROBES * 2))
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
         offset = 0
 
         def step(number: int) -> None:
             nonlocal offset
             os.pwrite(file.fileno(), b"x" * RECORD_BYTES, offset % (RECORD_BYTES * PROBES * 2))
-            os.fdatasync(file.fileno())
+            sync_file(file.fileno(), data_only=True)
             offset += RECORD_BYTES
 
         yield step

@@ -14,10 +14,10 @@ from typing import Final
 
 import click
 
+from quorate._system import die_with_parent
 from quorate.backends.urls import is_service_url
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.logs import configure_logging
-from quorate.cli.processes.parent import die_with_parent
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError
 

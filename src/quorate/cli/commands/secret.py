@@ -14,6 +14,7 @@ from urllib.parse import quote, unquote
 
 import click
 
+from quorate._system import sync_file
 from quorate.cli import visible
 from quorate.cli.inputs.options import json_option
 from quorate.cli.inputs.settings import PathParam, setting
@@ -59,7 +60,7 @@ def _append(path: Path, data: bytes) -> None:
         try:
             while data:
                 data = data[file.write(data) :]
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         except BaseException:
             file.truncate(size)
             raise

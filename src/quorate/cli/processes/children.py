@@ -15,11 +15,13 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
+from quorate._system import ChildGuard
+
 __all__ = ["Child", "shell_exit_code", "signal_name", "start_errno", "stop_all"]
 
 
 class Child(ABC):
-    """A child process that can be started any number of times."""
+    """A child process that can be started any number of times. Its program calls ``die_with_parent``."""
 
     restart_seconds = 0.0
     """The minimum time between two starts."""
@@ -44,13 +46,17 @@ class Child(ABC):
     def start(self) -> None:
         """Start a new process. The previous one must have exited."""
         self.process = self.spawn()
+        self.guard = ChildGuard(self.process.pid)
         self._started_at = time.monotonic()
         self.starts += 1
 
     def restart_if_exited(self) -> bool:
         """Restart the process if it has exited and a restart is due. Return whether it was restarted."""
         code = self.process.poll()
-        if code is None or self.age < self.restart_seconds or not self.handle_exit(code):
+        if code is None:
+            return False
+        self.guard.release()
+        if self.age < self.restart_seconds or not self.handle_exit(code):
             return False
         self.start()
         return True
@@ -67,6 +73,7 @@ def stop_all(children: Sequence[Child], timeout: float) -> None:
             child.process.wait(max(deadline - time.monotonic(), 0.0))
         child.process.kill()  # does nothing if the process has exited
         child.process.wait()
+        child.guard.release()
 
 
 def start_errno(error: OSError, program: str, environment: Mapping[str, str] | None = None) -> int:

@@ -8,6 +8,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 
+from quorate._system import ChildGuard
 from quorate.engine.python import python_module
 from quorate.errors import ConfigError
 
@@ -20,6 +21,7 @@ def console_process(url: str) -> Iterator[str]:
     command = [*python_module("quorate"), "console", "--json", f"--parent={os.getpid()}"]
     environment = {**os.environ, "QUORATE_URL": url}
     with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
+        guard = ChildGuard(process.pid)
         try:
             assert process.stdout is not None, "it is a pipe"
             line = process.stdout.readline()
@@ -28,3 +30,4 @@ def console_process(url: str) -> Iterator[str]:
             yield json.loads(line)["url"]
         finally:
             process.kill()  # it has nothing to save
+            guard.release()

@@ -14,9 +14,10 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
+from quorate._system import lease_clock
 from quorate.cli.processes.children import shell_exit_code
 from quorate.cli.processes.signals import do_nothing, handling
-from quorate.cli.processes.supervisor import Supervisor, is_foreground, now
+from quorate.cli.processes.supervisor import Supervisor, is_foreground
 
 __all__ = ["EX_TEMPFAIL", "EX_UNAVAILABLE", "Notifier", "run_held"]
 
@@ -90,7 +91,7 @@ def run_held(
     ``remaining`` returns the seconds for which the lock is certainly held. ``report(event, **fields)`` reports events.
     """
     with notifier.signals():
-        supervisor.run(command, {**os.environ, **environment}, until=now() + remaining(), grace=grace)
+        supervisor.run(command, {**os.environ, **environment}, until=lease_clock() + remaining(), grace=grace)
         return _HeldCommand(supervisor, notifier, command, remaining, lease, report).run()
 
 
@@ -132,7 +133,7 @@ class _HeldCommand:
             self._mark_lost(self.notifier.reason)
             self.supervisor.end()
         elif not self.is_lost:
-            self.supervisor.hold(now() + self.remaining())
+            self.supervisor.hold(lease_clock() + self.remaining())
         if select.select([self.supervisor.fileno()], [], [], 0)[0]:
             for event in self.supervisor.events():
                 code = self._handle(event)

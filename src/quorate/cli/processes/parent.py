@@ -1,7 +1,7 @@
 """The connection between `quorate up` and each node that it started: a socket pair.
 
 The parent sends one byte, and the child answers with one line of JSON: its status, and the duration of a quorum round
-trip. When the parent exits, the child reads end-of-file and stops. If the child is paused, the kernel kills it.
+trip. When the parent exits, the child reads end-of-file and stops. If the child is paused, it is killed.
 """
 
 from __future__ import annotations
@@ -14,10 +14,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from quorate.engine.parent import die_with_parent
 from quorate.errors import QuorateError
 
-__all__ = ["ParentWatch", "die_with_parent"]
+__all__ = ["ParentWatch"]
 
 ROUND_SECONDS: Final = 0.3
 """The time to wait for a quorum before the status reports that there is none."""

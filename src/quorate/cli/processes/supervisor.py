@@ -18,27 +18,20 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
+from quorate._system import ChildGuard, die_with_parent, lease_clock, poll_child
 from quorate.cli.processes.children import start_errno
-from quorate.cli.processes.parent import die_with_parent
 from quorate.cli.processes.signals import do_nothing
 
-__all__ = ["Supervisor", "is_foreground", "now"]
+__all__ = ["Supervisor", "is_foreground"]
 
 _MESSAGE_BYTES_MAX: Final = 1 << 22
 HANDLED_SIGNALS: Final = (
     signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def now() -> float:
-    """Return the time of a clock that all processes share and that keeps running while the machine is suspended."""
-    return time.clock_gettime(_CLOCK)
 
 
 class Supervisor:
@@ -67,7 +60,7 @@ class Supervisor:
         self._send(run=list(command), environment=environment, until=_finite(until), grace=grace)
 
     def hold(self, until: float) -> None:
-        """Allow the command to run until this time of :func:`now`."""
+        """Allow the command to run until this time of :func:`~quorate._system.lease_clock`."""
         self._send(until=_finite(until))
 
     def forward(self, number: int) -> None:
@@ -128,6 +121,7 @@ class _Loop:
         self.parent = parent
         self.received = b""
         self.process: subprocess.Popen[bytes] | None = None
+        self.guard: ChildGuard | None = None
         self.until = math.inf
         self.grace = 0.0
         self.kill_at = math.inf
@@ -162,7 +156,7 @@ class _Loop:
         if self.process is None:
             return None
         at = self.kill_at if math.isfinite(self.kill_at) else self.until - self.grace
-        return max((at - now()) * 1000, 0) + 1 if math.isfinite(at) else None
+        return max((at - lease_clock()) * 1000, 0) + 1 if math.isfinite(at) else None
 
     def _receive(self) -> bool:
         """Handle messages from the holder. Return False if it has exited."""
@@ -183,7 +177,7 @@ class _Loop:
             if "signal" in message:
                 self._signal(message["signal"])
             if "end" in message:
-                self._terminate(now() + self.grace)
+                self._terminate(lease_clock() + self.grace)
         return True
 
     def _start(self, command: list[str], environment: dict[str, str]) -> None:
@@ -205,22 +199,25 @@ class _Loop:
         except OSError as error:
             self._send(failed=start_errno(error, command[0], environment))
         else:
+            self.guard = ChildGuard(self.process.pid)
             self._send(started=self.process.pid)
 
     def _check_command(self) -> bool:
         """Return whether the command has ended and its exit was reported."""
         if self.process is None:
             return False
-        process = self.process.pid
-        if not os.waitid(os.P_PID, process, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            with contextlib.suppress(ChildProcessError):  # it has just exited
-                if os.waitid(os.P_PID, process, os.WSTOPPED | os.WNOHANG):
-                    self._send(stopped=True)
+        state = poll_child(self.process.pid)
+        if state == "stopped":
+            self._send(stopped=True)
+        if isinstance(state, str):
             return False
         if math.isfinite(self.kill_at):
-            # Kill remaining processes of the group. Its number is not reused before the exit code is collected.
+            # Kill remaining processes of the group. Its number is not reused while it has any.
             self._signal(signal.SIGKILL)
-        self._send(exit=self.process.wait())
+        if self.guard is not None:
+            self.guard.release()
+        self.process.wait()
+        self._send(exit=state)
         with contextlib.suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
             while self.connection.recv(1 << 16):  # closing with unread input could lose the last message
@@ -228,7 +225,7 @@ class _Loop:
         return True
 
     def _check_deadline(self) -> None:
-        at = now()
+        at = lease_clock()
         if at >= self.kill_at:
             self._signal(signal.SIGKILL)
             self.kill_at = at + 1.0  # repeat the signal until the command exits

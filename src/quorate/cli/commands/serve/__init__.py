@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import resource
 import sys
 import threading
 from collections.abc import Iterator, Mapping
@@ -16,12 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from quorate._system import die_with_parent, raise_descriptor_limit
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.inputs.settings import MembersParam, PathParam, RaftParam, misspelled_variables, read_file, setting
 from quorate.cli.inputs.text import words
 from quorate.cli.output.logs import configure_logging
-from quorate.cli.processes.parent import ParentWatch, die_with_parent
+from quorate.cli.processes.parent import ParentWatch
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NoQuorum
@@ -169,15 +169,6 @@ def _health_server(address: str, node: NativeNode, started: threading.Event) -> 
         ready=ready,
         status=node.status,
     )
-
-
-def raise_descriptor_limit(wanted: int) -> None:
-    """Raise the limit of open files to ``wanted``, or as far as the system allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and soft < limit:
-        with contextlib.suppress(OSError, ValueError):  # some systems allow less than their hard limit
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 def make_node(

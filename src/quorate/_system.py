@@ -1,0 +1,164 @@
+"""What differs between operating systems, for all Python code. csrc/system.h does the same for native code.
+
+Linux has its own calls for many jobs, and every other system gets a fallback from POSIX. A build with
+QUORATE_PORTABLE=1 uses these fallbacks on Linux too, so that the tests can run them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import time
+from typing import Final, Literal, final
+
+from quorate._system_calls import USES_LINUX, forget_cached, sync_file
+
+__all__ = [
+    "HAS_EVENTFD",
+    "SOCKET_PATH_BYTES_MAX",
+    "TCP_KEEPIDLE",
+    "USES_LINUX",
+    "ChildGuard",
+    "die_with_parent",
+    "exchange_names",
+    "forget_cached",
+    "keep_port",
+    "lease_clock",
+    "poll_child",
+    "raise_descriptor_limit",
+    "sync_file",
+]
+
+_IS_MACOS: Final = sys.platform == "darwin"
+
+HAS_EVENTFD: Final = USES_LINUX and hasattr(os, "eventfd")
+SOCKET_PATH_BYTES_MAX: Final = 107 if USES_LINUX else 103
+"""The longest path of a Unix socket."""
+TCP_KEEPIDLE: Final = "TCP_KEEPALIVE" if _IS_MACOS else "TCP_KEEPIDLE"
+"""The name in :mod:`socket` of the option for the seconds before the first keepalive probe."""
+
+_LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME")
+_MACOS_DESCRIPTORS_MAX: Final = 10_240  # OPEN_MAX
+_PR_SET_PDEATHSIG: Final = 1
+
+_prctl = _renameat2 = None
+if USES_LINUX:
+    with contextlib.suppress(OSError, AttributeError):
+        # Looked up now, because loading a library between fork and exec can deadlock.
+        _prctl = ctypes.CDLL(None).prctl
+        _renameat2 = ctypes.CDLL(None).renameat2  # older versions of musl lack it
+
+
+def lease_clock() -> float:
+    """Return the time of a clock that all processes share and that keeps running while the machine is suspended."""
+    return time.clock_gettime(_LEASE_CLOCK)
+
+
+# Files and sockets
+
+
+def exchange_names(one: os.PathLike[str], other: os.PathLike[str]) -> bool:
+    """Exchange two names in one step. Return False if the system cannot."""
+    here, exchange = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
+    return _renameat2 is not None and _renameat2(here, os.fsencode(one), here, os.fsencode(other), exchange) == 0
+
+
+def raise_descriptor_limit(wanted: int) -> None:
+    """Raise the limit of open files to ``wanted``, or as far as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if not USES_LINUX:  # macOS begins with 256, and may refuse more than this although it reports no hard limit
+        limit = min(limit, _MACOS_DESCRIPTORS_MAX)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def keep_port(host: str, port: int = 0) -> socket.socket:
+    """Return a socket that keeps the system from giving an IPv4 port away. With 0, the system chooses the port.
+
+    A server with SO_REUSEADDR can listen on the port all the same. Until one does, connections are refused.
+    Raises OSError if the port is in use.
+    """
+    with contextlib.ExitStack() as stack:
+        bound = stack.enter_context(socket.socket())
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind((host, port))
+        if USES_LINUX:
+            stack.pop_all()
+            return bound
+        # macOS lets a second socket bind an address only if the first one is connected, so accept a connection.
+        bound.listen()
+        with socket.create_connection(bound.getsockname()):
+            return bound.accept()[0]
+
+
+# Child processes
+
+
+def die_with_parent(parent: int) -> None:
+    """Exit if the parent has exited. Linux also kills this process when that happens later, even if it is stopped.
+
+    Linux watches the thread that started this process, so that thread must live as long as the process. Other systems
+    need a :class:`ChildGuard` in the parent.
+    """
+    if _prctl is not None:
+        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@final
+class ChildGuard:
+    """Kills a child when this process ends without :meth:`release`, even if the child is stopped or hangs.
+
+    The guard is a shell that waits for the end of a pipe. Linux needs none for a child that calls
+    :func:`die_with_parent`; pass ``always`` for other children. Release the guard as soon as the child's exit code is
+    collected, because another process may get its id after that.
+    """
+
+    def __init__(self, child: int, *, always: bool = False) -> None:
+        self._shell: subprocess.Popen[bytes] | None = None
+        if always or not USES_LINUX:
+            with contextlib.suppress(FileNotFoundError):  # a minimal container has no shell
+                self._shell = subprocess.Popen(
+                    ["/bin/sh", "-c", 'read -r line; kill -s KILL "$1"', "quorate-guard", str(child)],
+                    stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={},
+                    start_new_session=True,  # signals for the group of this process must not end it
+                )  # fmt: skip
+
+    def release(self) -> None:
+        """End the guard and leave the child alone. May be called again."""
+        shell, self._shell = self._shell, None
+        if shell is not None:
+            with shell:  # closes the pipe, and waits
+                shell.kill()
+                shell.wait()
+
+    def __del__(self) -> None:
+        self.release()  # or the end of the pipe would kill the child
+
+
+def poll_child(child: int) -> int | Literal["running", "stopped"]:
+    """Return the exit code of a child as :mod:`subprocess` does, or its state. Each stop is reported once.
+
+    On Linux the exit code stays to be collected, so the child's id is not reused yet. Python for macOS has the call for
+    that only since 3.13.
+    """
+    if not USES_LINUX:
+        changed, status = os.waitpid(child, os.WNOHANG | os.WUNTRACED)
+        if not changed:
+            return "running"
+        return "stopped" if os.WIFSTOPPED(status) else os.waitstatus_to_exitcode(status)
+    if ended := os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        return ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
+    with contextlib.suppress(ChildProcessError):  # it has just exited
+        if os.waitid(os.P_PID, child, os.WSTOPPED | os.WNOHANG):
+            return "stopped"
+    return "running"
