@@ -19,11 +19,14 @@ __all__ = ["Job", "Run", "create_job"]
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of a job.
+    """One run of a job. The job's function receives it as its first parameter.
 
-    ``id`` is unique for each due time, and stays the same when the run is repeated: use it to identify what the run
-    writes. ``epoch`` grows with each worker that owns the job: a database that compares it can refuse writes of a
-    worker that has been replaced.
+    * ``id``: unique for each due time, and the same when the run is repeated. Use it to identify what the run writes.
+    * ``job``: the name of the job.
+    * ``due``: the time for which the run was scheduled.
+    * ``epoch``: grows with each worker that owns the job. A database that compares it can refuse writes of a worker
+      that has been replaced.
+    * ``attempt``: 1 at first, and one more with each retry.
     """
 
     id: str

@@ -60,50 +60,82 @@ class Component(Generic[K]):
 
     @classmethod
     def upgrade(cls, schema: int, value: Any) -> Any:
-        """Convert a stored value of an earlier ``schema``, which consists of plain lists, dicts and numbers."""
+        """Convert a stored value that has an earlier schema. Override this method when you increase :attr:`schema`.
+
+        * ``schema``: the version with which the value was stored.
+        * ``value``: the stored value as plain lists, dicts, text and numbers.
+
+        Return plain data that fits the current type. Items of maps are not converted.
+
+        >>> class Cart(Component[str]):
+        ...     schema = 2
+        ...     @classmethod
+        ...     def upgrade(cls, schema, value):
+        ...         return {"cents": value, "currency": "EUR"} if schema == 1 else value
+        >>> Cart.upgrade(1, 1290)
+        {'cents': 1290, 'currency': 'EUR'}
+        """
         return value
 
     def every(self, seconds: Duration, function: Callable[[], Awaitable[None]]) -> Alarm:
-        """Call a coroutine function at a fixed interval, as one of the calls of this key, until the key is deactivated.
+        """Start a timer that repeats until the key is deactivated: ``self.every(30, self.refresh)``.
 
-        Returns a timer with ``cancel()``. Use :meth:`remind` for a call that has to outlive the activation.
+        * ``seconds``: the interval, as a number or a timedelta.
+        * ``function``: a coroutine function without parameters. It runs as one of the calls of this key.
+
+        Returns the timer, which has ``cancel()``. Use :meth:`remind` for a call that has to outlive the activation.
+
+        Raises InvalidArgument if the interval is not a duration.
         """
         return self._activation.every(seconds, function)
 
     async def remind(self, name: str, *, after: Duration | None = None, at: datetime | None = None) -> None:
-        """Request a call of :meth:`on_reminder` ``after`` a duration, or ``at`` a time.
+        """Request a call of :meth:`on_reminder`: ``await self.remind("abandoned", after=timedelta(days=1))``.
 
-        The reminder is stored until then, and survives the activation, its worker and a restart of the
-        whole app. It replaces an earlier one with the same name.
+        * ``name``: text of at most 100 characters that :meth:`on_reminder` receives. It replaces an earlier reminder
+          with the same name.
+        * ``after``: how long from now, in seconds or as a timedelta.
+        * ``at``: when, as a datetime with a time zone. Pass either this or ``after``.
+
+        The reminder is stored until then, and survives the activation, its worker and a restart of the whole app.
+
+        Raises InvalidArgument for an invalid name or time, and ConfigError if the class has no :meth:`on_reminder`.
         """
         await self._activation.remind(name, after, at)
 
     async def forget(self, name: str) -> None:
-        """Delete the reminder with this name, if there is one."""
+        """Delete the reminder called ``name``, if there is one. Raises InvalidArgument for an invalid name."""
         await self._activation.forget(name)
 
     async def send(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
-        """Send a message to an idempotent method: ``await self.send(Account.at("ben").credit, 500)``.
+        """Send a message to another component: ``await self.send(Account.at("ben").credit, 500)``.
+
+        * ``method``: a method with ``@call(idempotent=True)``, taken from a reference to a component of this app.
+        * ``arguments``, ``named``: the arguments of that method.
 
         The message is stored like a write. It takes effect in the receiver's state exactly once, after the earlier
-        messages from this key to that one. Raises Overloaded if the outbox of this key is full.
+        messages from this key to that one.
+
+        Raises InvalidArgument if the method is not idempotent or the arguments do not fit it, Overloaded if the outbox
+        of this key is full, and ConfigError unless this component has ``state="store"``.
         """
         await self._activation.send(method, arguments, named)
 
     async def on_reminder(self, name: str) -> None:
-        """Handle a reminder that is due, as one of the calls of this key. Called again after a pause if it raises.
+        """Handle a reminder that is due. ``name`` is the one that was passed to :meth:`remind`.
 
-        A reminder may be delivered twice if the worker dies in the meantime.
+        This method runs as one of the calls of this key, and is called again after a pause if it raises. A reminder may
+        be delivered twice if the worker dies in the meantime.
         """
 
     async def on_activate(self) -> None:
         """Prepare the activation. Called once, before its first call."""
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
-        """Clean up after the last call. Not called if the process dies. ``reason``: "idle", "moved", "lost",
-        "changed", "erased", "failed" or "stopped".
+        """Clean up after the last call. Not called if the process dies.
 
-        ``deadline`` is in seconds of ``time.monotonic()``. After it, the next owner takes over.
+        * ``reason``: "idle", "moved", "lost", "changed", "erased", "failed" or "stopped".
+        * ``deadline``: when the next owner takes over, in seconds of ``time.monotonic()``.
         """
 
     async def health(self) -> None:
@@ -135,13 +167,15 @@ class Component(Generic[K]):
         worker: str = "",
         idempotency_key: str | None = None,
     ) -> Any:
-        """Return a reference to the component with this key: ``await Cart.at("anna").add(item)``. The key may be on any
-        worker.
+        """Return a reference to a component on any worker: ``await Cart.at("anna").add(item)``.
 
-        ``timeout``: seconds that each call may take, including all nested calls. ``node`` or ``worker`` selects a
-        daemon. With an ``idempotency_key``, any process can repeat an idempotent call and gets the first result.
+        * ``key``: the key of a sharded component. Singletons and daemons have none.
+        * ``timeout``: seconds that each call may take, including its retries and all nested calls.
+        * ``node``, ``worker``: the name of the node or worker whose daemon is called.
+        * ``idempotency_key``: lets any process repeat an idempotent call and get the first result.
 
-        Raises ConfigError outside of a running app, and InvalidArgument for a key of the wrong type.
+        Raises ConfigError outside of a running app, and InvalidArgument for a key of the wrong type or an invalid
+        option.
         """
         definition = cls.__quorate__
         if definition is None or (definition.cls is not cls and "__quorate__" not in vars(cls)):

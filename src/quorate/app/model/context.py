@@ -46,14 +46,15 @@ class Runtime:
 def headers(**values: str) -> Iterator[Mapping[str, str]]:
     """Add headers to the calls and messages of a block, and yield all headers that are in effect.
 
-    Headers are short strings that travel with calls, nested calls and messages.
+    Headers are short strings that travel with calls, nested calls and messages. ``values`` are the new ones by name;
+    without any, the block only reads the headers.
 
     >>> with headers(request_id="r1"), headers(user="anna") as current:
     ...     dict(current)
     {'request_id': 'r1', 'user': 'anna'}
 
-    Raises InvalidArgument if a value is not text, and LimitExceeded beyond 64 headers or 8,192 bytes. The headers of
-    a trace do not count toward that.
+    Raises InvalidArgument if a value is not text, and LimitExceeded beyond 64 headers or 8,192 bytes. The headers of a
+    trace do not count toward that.
     """
     merged = {**(current_headers.get() or {}), **values}
     if values:  # reading never fails, although a propagator may have exceeded the limit

@@ -21,7 +21,9 @@ __all__ = ["CallInfo", "Extensions", "Finish", "Middleware", "Observer", "Outgoi
 class CallInfo(msgspec.Struct, frozen=True):
     """The description of an invocation that middleware receives.
 
-    ``kind`` is "call", "read", "cast", "stream", "message", "reminder", "timer", "job", "broadcast" or "step".
+    * ``kind``: "call", "read", "cast", "stream", "message", "reminder", "timer", "job", "broadcast" or "step".
+    * ``component``, ``key``, ``method``: what is invoked.
+    * ``headers``: the :func:`~quorate.app.headers` that came with it.
     """
 
     kind: str

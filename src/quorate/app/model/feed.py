@@ -31,6 +31,8 @@ class Feed(Generic[T]):
 
     Each subscriber has a buffer of ``limit`` values. If that is full, ``overflow`` decides: with "error" the subscriber
     gets Overloaded after the buffered values, and with "drop" it misses the oldest one.
+
+    Raises InvalidArgument for an invalid option.
     """
 
     def __init__(self, *, limit: int = 100, overflow: Literal["error", "drop"] = "error") -> None:
@@ -59,7 +61,10 @@ class Feed(Generic[T]):
         return subscriber
 
     def publish(self, value: T) -> None:
-        """Send a copy of a value to all subscribers. Call it after the write, so that streams wait for the commit."""
+        """Send a copy of ``value`` to all subscribers, without waiting for them.
+
+        Call it after the write, so that streams wait for the commit.
+        """
         if self._loop is None or not self._subscribers:
             return
         value = copy.deepcopy(value)

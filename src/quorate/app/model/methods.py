@@ -126,13 +126,19 @@ def call(
     retention: Duration = RETENTION_SECONDS,
     retry: Retry | None = None,
 ) -> Any:
-    """Mark a method that other processes may call. Calls of one key run one at a time.
+    """Mark a method that other processes may call: ``@q.call`` or ``@q.call(idempotent=True)``.
 
+    Calls of one key run one at a time.
+
+    * ``function``: the method. A plain ``def`` runs in a thread.
     * ``idempotent``: the call is a transaction. Its state, reminders, messages and result are stored together or not at
       all. After an unknown outcome it is sent again, and still takes effect once.
     * ``timeout``: the time limit of the method, instead of the deadline of its caller.
     * ``retention``: how long the result of a call with an ``idempotency_key`` is kept.
     * ``retry``: what happens to a message for this method if the method fails; see :class:`Retry`.
+
+    Raises ConfigError if the method yields or has ``retry`` without ``idempotent``, and InvalidArgument for an invalid
+    duration.
     """
     if retry is not None and not isinstance(retry, Retry):
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
@@ -148,7 +154,10 @@ def read(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Corout
 @overload
 def read(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 def read(function: Callable[..., Any], /) -> Any:
-    """Mark a method that changes nothing. Reads of one key may run at the same time, but never during a call."""
+    """Mark a method that changes nothing. Reads of one key may run at the same time, but never during a call.
+
+    ``function`` is the method. A plain ``def`` runs in a thread. Raises ConfigError if the method yields.
+    """
     return _mark(function, Mark("read", True))
 
 
@@ -159,14 +168,23 @@ def cast(*, timeout: Duration = CAST_SECONDS) -> Decorator: ...
 def cast(function: Callable[..., Any] | None = None, /, *, timeout: Duration = CAST_SECONDS) -> Any:
     """Mark a method whose callers do not wait for it: awaiting it returns once the cast is sent.
 
-    A cast runs at most once, for at most ``timeout``. Its worker logs a failure, and the caller does not learn of it.
+    * ``function``: the method. A plain ``def`` runs in a thread.
+    * ``timeout``: how long the method may run.
+
+    A cast runs at most once. Its worker logs a failure, and the caller does not learn of it.
+
+    Raises ConfigError if the method yields, and InvalidArgument for an invalid duration.
     """
     mark = Mark("cast", timeout=to_seconds(timeout, "timeout"))
     return functools.partial(_mark, mark=mark) if function is None else _mark(function, mark)
 
 
 def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncIterator[R]]:
-    """Mark an async generator. Its caller iterates with ``async for``, and the generator waits for slow callers."""
+    """Mark a method whose values the caller reads one by one: ``async for price in Ticker.at("eur").prices()``.
+
+    ``function`` is an ``async def`` with ``yield``. It waits for slow callers. Raises ConfigError for any other
+    function.
+    """
     marked: Callable[P, AsyncIterator[R]] = _mark(function, Mark("stream"))
     return marked
 

@@ -60,7 +60,11 @@ class Retry:
         object.__setattr__(self, "pause_max", longest)
 
     def pause_after(self, failures: int, clock: Clock) -> float:
-        """Return the seconds until the next attempt. Under a test's clock they are exact."""
+        """Return the seconds until the next attempt.
+
+        * ``failures``: how many attempts have failed in a row, at least 1.
+        * ``clock``: the clock of the app. Under a test's clock the pause is not shortened at random.
+        """
         seconds = backoff(failures, self.pause, self.pause_max)
         return seconds if clock.is_manual else seconds * (1 - JITTER * _random.random())
 
@@ -70,7 +74,10 @@ _random: Final = random.SystemRandom()
 
 
 class RetryAfter(Exception):
-    """Raise this in a step to repeat it after ``duration``, as a ``Retry-After`` header asks. No attempt is counted."""
+    """Raise this in a step to repeat it later, as a ``Retry-After`` header asks. No attempt is counted.
+
+    ``duration`` is the pause, in seconds or as a timedelta. Raises InvalidArgument if it is neither.
+    """
 
     def __init__(self, duration: Duration) -> None:
         super().__init__(duration)

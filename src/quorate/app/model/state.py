@@ -22,15 +22,21 @@ class StateMap(ABC, Generic[T]):
     async def get(self, key: str, *, default: T) -> T: ...
     @abstractmethod
     async def get(self, key: str, *, default: T | None = None) -> T | None:
-        """Return the value of a key, or ``default``."""
+        """Return the value of ``key``, or ``default`` if the map does not have it.
+
+        Raises InvalidArgument if the stored value does not fit the type of the map.
+        """
 
     @abstractmethod
     async def put(self, key: str, value: T) -> None:
-        """Store the value of a key. Raises InvalidArgument if the type of the map could not read it back as it is."""
+        """Store ``value`` under ``key``, which is text of at most 512 bytes.
+
+        Raises InvalidArgument for an invalid key, or if the type of the map could not read the value back as it is.
+        """
 
     @abstractmethod
     async def delete(self, key: str) -> None:
-        """Delete a key, if it exists."""
+        """Delete ``key``, if it exists. Raises InvalidArgument for an invalid key."""
 
     @abstractmethod
     async def clear(self) -> None:
@@ -40,24 +46,29 @@ class StateMap(ABC, Generic[T]):
     def items(
         self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> Listing[tuple[str, T]]:
-        """Yield at most ``limit`` keys with a prefix and their values, sorted by key. They are read page by page.
+        """Yield keys with their values, sorted by key: ``async for key, order in orders.items("2025-", limit=20)``.
 
-        ``after`` is the last key of an earlier listing: this listing continues after it, or below it with ``reverse``.
-        Use ``async for``, or ``for`` in a plain ``def`` method.
+        * ``prefix``: only keys that start with this text.
+        * ``after``: the last key of an earlier listing. This listing continues after it, or below it with ``reverse``.
+        * ``reverse``: begin with the highest key.
+        * ``limit``: the highest number of items.
 
-        Raises Rejected if another call clears the map before the last page is read.
+        The items are read page by page. Use ``async for``, or ``for`` in a plain ``def`` method.
+
+        Raises InvalidArgument for an invalid option, and Rejected if another call clears the map before the last page
+        is read.
         """
 
     def keys(
         self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> Listing[str]:
-        """Yield the keys of :meth:`items`."""
+        """Yield only the keys. ``prefix``, ``after``, ``reverse``, ``limit`` and errors are as in :meth:`items`."""
         return Listing(key async for key, _ in self.items(prefix, after=after, reverse=reverse, limit=limit))
 
     def values(
         self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> Listing[T]:
-        """Yield the values of :meth:`items`."""
+        """Yield only the values. ``prefix``, ``after``, ``reverse``, ``limit`` and errors are as in :meth:`items`."""
         return Listing(value async for _, value in self.items(prefix, after=after, reverse=reverse, limit=limit))
 
 
@@ -72,16 +83,20 @@ class State(ABC):
 
     @abstractmethod
     async def get(self, type: type[T], *, default: T) -> T:
-        """Return the value as ``type``, or ``default`` if there is none. The store is read once per activation.
+        """Return the value: ``total = await self.state.get(int, default=0)``. The store is read once per activation.
+
+        * ``type``: the type as which the value is decoded.
+        * ``default``: the result if no value is stored.
 
         Raises InvalidArgument if the stored value does not fit the type, and Unsupported if it has a later schema.
         """
 
     @abstractmethod
     async def put(self, value: Any) -> None:
-        """Store the value. Raises InvalidArgument if its own class could not read it back as it is.
+        """Replace the stored value by ``value``.
 
-        Logs a warning if it does not fit the type that :meth:`get` last asked for.
+        Raises InvalidArgument if the value's own class could not read it back as it is. Logs a warning if it does not
+        fit the type that :meth:`get` last asked for.
         """
 
     @abstractmethod
@@ -98,4 +113,10 @@ class State(ABC):
 
     @abstractmethod
     def map(self, name: str, type: type[T]) -> StateMap[T]:
-        """Return the map with this name, whose values have this type."""
+        """Return one of the key's maps: ``await self.state.map("orders", Order).put(order.id, order)``.
+
+        * ``name``: text of at most 100 bytes. A map that was never written is empty.
+        * ``type``: the type of its values.
+
+        Raises InvalidArgument for an invalid name, and ConfigError unless the component has ``state="store"``.
+        """
