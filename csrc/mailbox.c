@@ -18,6 +18,10 @@ struct mailbox {
     cell *cells;
 };
 
+/* A sequentially consistent store that later loads cannot overtake. An exchange, because qemu lets a load overtake such
+ * a store when it emulates ARM, and a wake-up would be lost. On x86-64 both are the same instruction. */
+#define STORE_BEFORE_LOADS(place, value) ((void)__atomic_exchange_n(place, value, __ATOMIC_SEQ_CST))
+
 mailbox *mailbox_new(size_t capacity) {
     if (capacity < 2 || capacity > (size_t)1 << 20 || (capacity & (capacity - 1))) return NULL;
     mailbox *queue = aligned_alloc(64, sizeof(mailbox));
@@ -57,7 +61,7 @@ enum mailbox_result mailbox_put(mailbox *queue, void *item) {
     slot->item = item;
     /* Sequentially consistent here and in mailbox_sleeps: the producer stores the turn and then reads `asleep`, the
      * consumer stores `asleep` and then reads the turn, and at least one of them must see the store of the other. */
-    __atomic_store_n(&slot->turn, place + 1, __ATOMIC_SEQ_CST);
+    STORE_BEFORE_LOADS(&slot->turn, place + 1);
     if (__atomic_load_n(&queue->asleep, __ATOMIC_SEQ_CST) && __atomic_exchange_n(&queue->asleep, 0, __ATOMIC_ACQ_REL))
         return MAILBOX_WAKE;
     return MAILBOX_PUT;
@@ -73,7 +77,7 @@ void *mailbox_take(mailbox *queue) {
 }
 
 int mailbox_sleeps(mailbox *queue) {
-    __atomic_store_n(&queue->asleep, 1, __ATOMIC_SEQ_CST);
+    STORE_BEFORE_LOADS(&queue->asleep, 1);
     const cell *slot = &queue->cells[queue->tail & queue->mask];
     if (__atomic_load_n(&slot->turn, __ATOMIC_SEQ_CST) != queue->tail + 1) return 1;
     mailbox_awake(queue);
@@ -84,7 +88,7 @@ void mailbox_awake(mailbox *queue) { __atomic_store_n(&queue->asleep, 0, __ATOMI
 
 /* Sequentially consistent like the store of the turn in mailbox_put: either a producer that puts and then reads
  * `closed`, or a consumer that closes and then looks for items, sees the store of the other. */
-void mailbox_close(mailbox *queue) { __atomic_store_n(&queue->closed, 1, __ATOMIC_SEQ_CST); }
+void mailbox_close(mailbox *queue) { STORE_BEFORE_LOADS(&queue->closed, 1); }
 
 int mailbox_closed(const mailbox *queue) { return __atomic_load_n(&queue->closed, __ATOMIC_SEQ_CST); }
 
