@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate._system import USES_LINUX
 from node.clusters import PATIENT
+from quorate._system import USES_LINUX
 from quorate.client.flow import run
 from quorate.errors import LockLost, NoQuorum, QuorateError, Rejected
 from quorate.store.views import EventKind
