@@ -48,3 +48,45 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: pipx run nox -s ${{ matrix.session }}
+
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pipx run nox -s tests-3.13
+
+  # Other tests look at processes with the tools of Linux and glibc, so these two jobs run only a part.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12" # it lacks os.waitid
+      - run: pip install '.[test]'
+      - run: python examples/count_words.py README.md docs/guide/*.md
+      - run: quorate up -- quorate lock job -- true
+      - run: pytest -n auto tests/package/test_system.py tests/ring tests/storage tests/recipes
+
+  musl:
+    runs-on: ubuntu-24.04
+    container: python:3.13-alpine
+    timeout-minutes: 45
+    steps:
+      - run: apk add g++ git
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: pip install '.[test]'
+      - run: python examples/count_words.py README.md docs/guide/*.md
+      - run: quorate up -- quorate lock job -- true
+      - run: pytest -n auto tests/package/test_system.py tests/ring tests/storage tests/recipes

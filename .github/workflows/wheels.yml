@@ -26,19 +26,24 @@ jobs:
   wheels:
     needs: sdist # building from it shows that it is complete
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { arch: x86_64, runner: ubuntu-24.04 }
-          - { arch: aarch64, runner: ubuntu-24.04-arm }
+          - { system: manylinux, arch: x86_64, runner: ubuntu-24.04 }
+          - { system: manylinux, arch: aarch64, runner: ubuntu-24.04-arm }
+          - { system: musllinux, arch: x86_64, runner: ubuntu-24.04 }
+          - { system: musllinux, arch: aarch64, runner: ubuntu-24.04-arm }
+          - { system: macosx, arch: arm64, runner: macos-15 }
     steps:
       - uses: actions/download-artifact@v4
         with:
           name: sdist
       - run: pipx run --spec 'cibuildwheel>=3.2' cibuildwheel --archs ${{ matrix.arch }} ./*.tar.gz
+        env:
+          CIBW_BUILD: cp3{10,11,12,13,14,14t}-${{ matrix.system }}_*
       - uses: actions/upload-artifact@v4
         with:
-          name: wheels-${{ matrix.arch }}
+          name: wheels-${{ matrix.system }}-${{ matrix.arch }}
           path: wheelhouse/*.whl
