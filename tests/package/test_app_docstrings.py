@@ -8,6 +8,7 @@ import re
 import pytest
 
 import quorate.app as q
+from quorate.app import http
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
 from quorate.app.sync import SyncRunning
@@ -15,7 +16,7 @@ from quorate.testing import apps
 
 RETURNED = [BoundIndex, State, StateMap, SyncRunning, apps.AppRig, apps.ManualClock]
 """Classes whose instances users get from the public ones."""
-NOT_CONSTRUCTED = [q.Component, q.Listing, q.Running, q.WorkflowHandle, q.StateStore, q.IndexStore, *RETURNED]
+NOT_CONSTRUCTED = [q.Component, q.Limit, q.Listing, q.Running, q.WorkflowHandle, q.StateStore, q.IndexStore, *RETURNED]
 """Classes that only Quorate instantiates, or that are only base classes."""
 
 
@@ -24,7 +25,7 @@ def is_ours(thing):
 
 
 def public_callables():
-    exported = [getattr(module, name) for module in (q, apps) for name in module.__all__]
+    exported = [getattr(module, name) for module in (q, http, apps) for name in module.__all__]
     for thing in filter(is_ours, [*exported, *RETURNED]):
         if inspect.isroutine(thing):
             yield thing

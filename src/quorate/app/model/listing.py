@@ -24,11 +24,14 @@ class Listing(AsyncGenerator[T_co, None]):
         return await anext(self._values)
 
     async def asend(self, value: None) -> T_co:
-        """Return the next value, as an async generator does."""
+        """Return the next value, as an async generator does. ``value`` is ignored."""
         return await anext(self)
 
     async def athrow(self, error: Any, value: Any = None, traceback: Any = None, /) -> NoReturn:
-        """End the iteration and raise an exception, as an async generator does."""
+        """End the iteration and raise an exception, as an async generator does.
+
+        ``error`` is the exception, or its class with ``value`` as the argument. ``traceback`` is ignored.
+        """
         await self.aclose()
         if isinstance(error, type):
             error = value if isinstance(value, error) else error() if value is None else error(value)
