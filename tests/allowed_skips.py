@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-DEFAULT = ("test", "oldest", "newest")
+DEFAULT = ("test", "oldest", "newest", "portable")
 """The stages that run the README's command, in an environment with nothing but the extra ``test``."""
 RING = (*DEFAULT, "sanitize", "coverage")
 """The stages that run tests/ring."""
@@ -40,7 +40,9 @@ ALLOWED = [
     Allowed("Python code can export a buffer since 3.12", ANY, "`newest` runs it"),
     Allowed("needs Python 3.11|TaskGroup is new in Python 3.11", ANY, "only Python 3.10 skips them"),
     Allowed("could not import '_testcapi'", ("oldest", "newest"), "`test` runs them; some builds of Python lack it"),
-    Allowed("this system does not .* the end of a process", ("oldest", "newest"), "likewise for os.pidfd_open"),
+    Allowed("this system does not .* the end of a process", ("oldest", "newest", "portable"), "`test` runs them"),
+    Allowed("this system does not tell processes apart", ("portable",), "`test` runs them"),
+    Allowed("other builds (have no such timers|do not name threads)", ("portable",), "`test` runs them"),
     # No stage runs these tests.
     Allowed("this Python always has a GIL", DEFAULT, "`nox -s free_threaded` runs it"),
     Allowed("root writes everywhere", DEFAULT, "`nox -s unprivileged` runs it"),

@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -104,6 +105,22 @@ def test_nodes_end_with_a_killed_parent(tmp_path: Path) -> None:
         assert [is_alive(process) for process in processes.values()] == [True, True]
         assert command.end(signal.SIGKILL) == -signal.SIGKILL  # so the command had no chance to stop them
         assert until(lambda: not any(map(is_alive, processes.values())))
+
+
+def test_command_ends_with_a_killed_parent(tmp_path: Path) -> None:
+    script = "echo command $$; exec sleep 1000"
+    with Command("up", "--nodes", "1", "--dir", "data", "--", "sh", "-c", script, cwd=tmp_path) as command:
+        process = int(command.line("command ").split()[-1])
+        try:
+            # When `up` reports the end of a node, it has finished starting the command.
+            started = [line for line in command.seen if " started: " in line] or [command.line(" started: ")]
+            os.kill(int(re.search(r"process (\d+)", started[0])[1]), signal.SIGKILL)
+            command.line("killed by SIGKILL")
+            assert command.end(signal.SIGKILL) == -signal.SIGKILL
+            until(lambda: not is_alive(process))
+        finally:
+            if is_alive(process):
+                os.kill(process, signal.SIGKILL)
 
 
 def test_output_has_lines_to_read_and_to_paste(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ import weakref
 from pathlib import Path
 from typing import Final, final
 
+from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.node import NativeNode
@@ -24,8 +25,6 @@ from quorate.storage.directory import PRIVATE
 
 __all__ = ["Sharing", "socket_path"]
 
-PATH_BYTES_MAX: Final = 107
-"""The longest path of a Unix socket."""
 START_SECONDS: Final = 2.0
 """How long the new holder tries to start the node: the data may stay locked for an instant after its process ended."""
 RETRY_SECONDS: Final = 1.0
@@ -41,10 +40,10 @@ def socket_path(data_dir: str | os.PathLike[str] | None) -> str:
         raise ConfigError("a shared node keeps its data in a directory: pass data_dir=")
     path = os.path.join(os.path.abspath(data_dir), "socket")
     size = len(os.fsencode(path))
-    if size > PATH_BYTES_MAX:
+    if size > SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
-            f"the socket {path!r} of a shared node has a path of {size} bytes, and the system allows {PATH_BYTES_MAX}; "
-            "choose a shorter data_dir"
+            f"the socket {path!r} of a shared node has a path of {size} bytes, and the system allows "
+            f"{SOCKET_PATH_BYTES_MAX}; choose a shorter data_dir"
         )
     return path
 

@@ -76,11 +76,15 @@ class App:
     >>> asyncio.run(main())
     1300
 
+    ``name``: 1 to 64 letters, digits, ``-``, ``_`` and ``.``. Processes with the same name form one app.
+
     ``encrypt``: whether the processes of the app encrypt the connections between them. By default they do so if they
     use a secret of the cluster.
 
     ``version``: any text that names this build of the program, such as a tag. ``quorate app status``, the console and
     the metrics show it for each worker.
+
+    Raises ConfigError for an invalid name or version.
     """
 
     def __init__(self, name: str, *, encrypt: bool | None = None, version: str = "") -> None:
@@ -141,6 +145,7 @@ class App:
         """Declare a component with one activation for each key. Its keys are spread over ``slots``, and workers own
         slots.
 
+        * ``cls``: the class, which derives from ``Component[KeyType]``.
         * ``name``: the name under which state is stored and calls are sent; by default that of the class.
         * ``slots``: a few times the highest number of workers that you expect. Only ``quorate app migrate`` changes it.
         * ``passivate``: seconds after which an idle key is deactivated.
@@ -152,6 +157,8 @@ class App:
           merged. Replies and nested calls wait until the state that they read is durable; side effects outside Quorate
           do not wait.
         * ``expire``: a key that has not been written for this long is erased, at most a day later.
+
+        Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
@@ -172,7 +179,14 @@ class App:
     @overload
     def singleton(self, *, name: str | None = None) -> Callable[[C], C]: ...
     def singleton(self, cls: Any = None, *, name: str | None = None) -> Any:
-        """Declare a component with one activation in the whole app."""
+        """Declare a component with one activation in the whole app. Callers reach it with ``Billing.at()``.
+
+        * ``cls``: the class.
+        * ``name``: the name under which state is stored and calls are sent; by default that of the class.
+
+        Raises ConfigError for an invalid option, for a class that does not derive from ``Component[None]``, or if the
+        name is taken.
+        """
         if cls is None:
             return functools.partial(self.singleton, name=name)
         self._define(Definition(self._declarer, cls, Declaration("singleton"), name=name))
@@ -183,7 +197,15 @@ class App:
     @overload
     def daemon(self, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Callable[[C], C]: ...
     def daemon(self, cls: Any = None, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Any:
-        """Declare a component with one activation on each node, or in each worker."""
+        """Declare a component with one activation on each node, or in each worker.
+
+        * ``cls``: the class.
+        * ``per``: "node" or "worker". Callers select an activation with ``Metrics.at(node=NAME)`` or ``worker=NAME``.
+        * ``name``: the name under which state is stored and calls are sent; by default that of the class.
+
+        Raises ConfigError for an invalid option, for a class that does not derive from ``Component[None]``, or if the
+        name is taken.
+        """
         if per not in ("node", "worker"):
             raise ConfigError(f"invalid per={per!r}: expected 'node' or 'worker'")
 
@@ -210,10 +232,14 @@ class App:
         where: Sequence[str] = (),
         limit: Limit | None = None,
     ) -> Any:
-        """Declare a :class:`~quorate.app.Workflow`. A run is erased ``retention`` after its end.
+        """Declare a :class:`~quorate.app.Workflow`.
 
-        With a ``limit``, a run is queued until it has a place, and holds that until its end. The other options are
-        those of :meth:`sharded`.
+        * ``cls``: the class.
+        * ``retention``: how long after its end a run is erased.
+        * ``limit``: a run is queued until it has a place in this limit, and holds that until its end.
+        * ``name``, ``slots``, ``where``: as in :meth:`sharded`.
+
+        Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
 
         def decorate(cls: W) -> W:
@@ -257,6 +283,7 @@ class App:
     def error(self, cls: Any = None, /, *, status: int | None = None) -> Any:
         """Declare an exception that callers receive with its own class and attributes. Workers do not log it.
 
+        * ``cls``: the class of the exception.
         * ``status``: its HTTP status, from 400 to 599. The default is that of a declared base class, or else 409.
 
         Raises ConfigError for another status, or if the app has an error of that name.
@@ -269,19 +296,28 @@ class App:
     def codec(self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
         """Declare how a class becomes plain data and back: ``app.codec(Fraction, encode=str, decode=Fraction)``.
 
+        * ``type``: the class.
+        * ``encode``: returns plain data for an instance.
+        * ``decode``: returns the instance for that data.
+
         Raises ConfigError if the class has an encoding already.
         """
         self.extensions.codec.register(type, encode, decode)
 
     def settings(self, type: type[T]) -> type[T]:
-        """Return a type whose fields may use the codecs of this app: ``client.mapping(type=app.settings(Limits))``."""
+        """Return ``type`` with the codecs of this app, so that the fields of live settings may use them.
+
+        Write ``client.mapping(type=app.settings(Limits))``.
+        """
         return Annotated[type, self.extensions.codec]  # type: ignore[return-value]
 
     def lifespan(self, function: F, /) -> F:
         """Declare a generator that opens the resources of each worker, yields them, and closes them afterwards.
 
-        It yields a dict by name or a list, as for ``provide=``. It starts before the worker joins, and ends after the
-        last ``on_deactivate``. If it raises, :meth:`run` raises CallFailed.
+        ``function`` yields a dict by name or a list, as for ``provide=``. It starts before the worker joins, and ends
+        after the last ``on_deactivate``. If it raises, :meth:`run` raises CallFailed.
+
+        Raises ConfigError if the function does not yield.
         """
         self.lifespans.append(Lifespan(function))
         return function
@@ -289,7 +325,10 @@ class App:
     def middleware(self, function: M, /) -> M:
         """Declare ``async def function(call, proceed)``, which runs around calls, messages, reminders and jobs.
 
-        It returns ``await proceed()``, or raises to refuse the call. The first middleware is the outermost.
+        ``function`` receives a :class:`CallInfo`. It returns ``await proceed()``, or raises to refuse the call. The
+        first middleware is the outermost.
+
+        Raises ConfigError if the function does not take two arguments.
         """
         try:
             inspect.signature(function).bind(None, None)
@@ -301,8 +340,13 @@ class App:
     def on(
         self, topic: str
     ) -> Callable[[Callable[P, Coroutine[Any, Any, None]]], Callable[P, Coroutine[Any, Any, None]]]:
-        """Declare a function that every worker calls with each value that is broadcast on a topic, or on all topics
-        with a prefix: ``@app.on("prices/*")``. Parameters after the first receive resources."""
+        """Declare a function that every worker calls with each value that is broadcast on a topic.
+
+        ``topic`` is a name such as ``"prices/eur"``, or a prefix such as ``"prices/*"``. The first parameter of the
+        function receives the value, and further ones receive resources.
+
+        Raises ConfigError for an invalid topic.
+        """
 
         def decorate(function: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
             method = Method(f"on {topic}", function.__name__, cast(function), self.extensions.codec, sent=1)
@@ -321,8 +365,13 @@ class App:
         retry: int = 3,
         jitter: Duration = 0.0,
     ) -> Callable[[F], F]:
-        """Declare a job that runs at a fixed interval, once in the whole cluster. The options are those of
-        :meth:`cron`."""
+        """Declare a job that runs at a fixed interval, once in the whole cluster: ``@app.every(60)``.
+
+        ``seconds`` is the interval, as a number or a timedelta. ``name``, ``missed``, ``overlap``, ``retry`` and
+        ``jitter`` are as in :meth:`cron`.
+
+        Raises ConfigError for an invalid interval or option, or if the name is taken.
+        """
         return self._job(name, Every(seconds), create_policy(missed, overlap, retry, jitter))
 
     def cron(
@@ -340,10 +389,15 @@ class App:
 
         The function may take its :class:`~quorate.app.Run` and resources as parameters.
 
+        * ``expression``: the schedule, such as ``"30 2 * * *"`` for 02:30 each day.
+        * ``tz``: the time zone of the expression, such as ``"Europe/Berlin"``.
+        * ``name``: the name of the job; by default that of the function.
         * ``missed``: due times at which no worker ran. "once" runs the last of them, "all" runs each, "skip" none.
         * ``overlap``: what happens to a run that is due while the previous one is active: "skip", "queue" or "allow".
         * ``retry``: how many times a run is retried under the same id after it raised or its worker stopped.
         * ``jitter``: start up to this many seconds late, so that jobs do not all start at the same time.
+
+        Raises ConfigError for an invalid expression, time zone or option, or if the name is taken.
         """
         return self._job(name, Cron(expression, tz), create_policy(missed, overlap, retry, jitter))
 
@@ -360,19 +414,35 @@ class App:
         return decorate
 
     async def trigger(self, job: str) -> str:
-        """Run a job now, in addition to its schedule. Returns the id of the run."""
+        """Run a job now, in addition to its schedule, and return the id of the run.
+
+        ``job`` is its name. Raises InvalidArgument if the app declares no such job, and Unsupported if no running
+        worker has it.
+        """
         return await self._control(job).trigger(job)
 
     async def record(self, job: str) -> Record:
-        """Return the record of a job: its active runs, its waiting runs, and the last hundred that ended."""
+        """Return the record of a job: its active runs, its waiting runs, and the last hundred that ended.
+
+        ``job`` is its name. Raises InvalidArgument if the app declares no such job, and Unsupported if no running
+        worker has it.
+        """
         return await self._control(job).record(job)
 
     async def pause(self, job: str) -> None:
-        """Ignore the due times of a job on all workers until :meth:`resume`. Active runs finish."""
+        """Ignore the due times of a job on all workers until :meth:`resume`. Active runs finish.
+
+        ``job`` is its name. Raises InvalidArgument if the app declares no such job, and Unsupported if no running
+        worker has it.
+        """
         await self._control(job).set_paused(job, True)
 
     async def resume(self, job: str) -> None:
-        """Let a paused job continue with its next due time."""
+        """Let a paused job continue with its next due time.
+
+        ``job`` is its name. Raises InvalidArgument if the app declares no such job, and Unsupported if no running
+        worker has it.
+        """
         await self._control(job).set_paused(job, False)
 
     def _control(self, job: str) -> JobControl:
@@ -383,9 +453,10 @@ class App:
     # Observing
 
     def enable_tracing(self, tracer_provider: Any = None) -> None:
-        """Record OpenTelemetry spans, and pass traces on with calls and messages. The default is the global provider.
+        """Record OpenTelemetry spans, and pass traces on with calls and messages. Callers and workers both need it.
 
-        Callers and workers both need it. Raises ConfigError without opentelemetry-api.
+        ``tracer_provider`` receives the spans; by default it is the global one. Raises ConfigError without
+        opentelemetry-api.
         """
         try:
             from quorate.app.health.tracing import Tracing
@@ -394,7 +465,7 @@ class App:
         self.extensions.add_observer(Tracing(tracer_provider))
 
     def enable_metrics(self, registry: Any = None) -> None:
-        """Add the metrics of this process's workers to a Prometheus registry, by default the global one.
+        """Add the metrics of this process's workers to a Prometheus ``registry``, by default the global one.
 
         In the multiprocess mode of prometheus-client, pass the registry that has the ``MultiProcessCollector``. It then
         shows the workers of all processes. Raises ConfigError without prometheus-client.
@@ -427,10 +498,10 @@ class App:
         stop_seconds: Duration = 30.0,
         store: str | StateStore | None = None,
     ) -> Running:
-        """Make this process a worker: ``async with app.run("quorate://h1:7400")``. The default URL is in QUORATE_URL.
+        """Make this process a worker: ``async with app.run("quorate://h1:7400")``.
 
-        A program that has a :class:`quorate.Node` of its own passes the node instead.
-
+        * ``target``: the cluster, as a URL, a :class:`quorate.Node` or an asyncio client. By default the URL in
+          QUORATE_URL.
         * ``name``: stable name of the worker; by default the node's name with a number.
         * ``node``: name of this machine, by default its host name. ``zone``, ``weight`` and ``labels`` guide placement.
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
@@ -442,6 +513,9 @@ class App:
         * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots, and
           the wait for running steps of workflows. Steps that take longer are repeated elsewhere.
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
+
+        Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
+        fails.
         """
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
         worker = Worker(
@@ -452,24 +526,37 @@ class App:
         return Running(self, target, WorkerOptions(worker, listen, advertise, provide, ttl, stop_seconds, store))
 
     def connect(self, target: Target = None) -> Running:
-        """Call components from a process that hosts none: ``async with app.connect("quorate://h1:7400")``."""
+        """Call components from a process that hosts none: ``async with app.connect("quorate://h1:7400")``.
+
+        ``target`` is the cluster, as a URL, a :class:`quorate.Node` or an asyncio client. By default the URL in
+        QUORATE_URL. Entering the block raises ConfigError if it is invalid.
+        """
         return Running(self, target, None)
 
     def connect_sync(self, target: str | None = None) -> SyncRunning:
         """Do the same as :meth:`connect` for programs without an event loop, with a loop in a thread of its own.
 
         ``with app.connect_sync(url) as running: running.call(Cart.at("anna").add(item))``
+
+        ``target`` is the URL of the cluster; by default the one in QUORATE_URL. Entering the block raises ConfigError
+        if it is invalid.
         """
         return SyncRunning(functools.partial(self.connect, target))
 
     async def broadcast(self, topic: str, value: object) -> int:
-        """Send a value to every worker that subscribes to the topic. Returns how many received it. See :meth:`on`."""
+        """Send ``value`` to every worker that subscribes to ``topic`` with :meth:`on`, and return how many received it.
+
+        Raises Overloaded if a subscriber's queue is full, and ConfigError if the app is not running in this process.
+        """
         return await self.running.broadcast(topic, value)
 
     def keys(self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
         """Return the keys that have a value or map items, in byte order: ``async for key in app.keys(Order)``.
 
-        No key is activated. A ``prefix`` needs keys of type str or bytes. Raises InvalidArgument.
+        * ``component``: the class whose keys are listed. No key is activated.
+        * ``prefix``: only keys that start with it. This needs keys of type str or bytes.
+
+        Raises ConfigError if the class is not a component of an app, and InvalidArgument if the prefix does not fit.
         """
         return list_keys(component, prefix)
 

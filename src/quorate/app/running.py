@@ -366,14 +366,14 @@ class Running:
     # Resources
 
     def provide(self, definition: Definition, component: Component[Any]) -> None:
-        """Assign the provided objects to the annotated attributes of a new component."""
+        """Assign the provided objects to a new ``component``, as the annotations of its ``definition`` ask."""
         for name, resource in self._attributes[definition].items():
             setattr(component, name, resource)
 
     # For the program
 
     async def broadcast(self, topic: str, value: object) -> int:
-        """Send a value to every worker that subscribes to the topic. Returns how many received it.
+        """Send ``value`` to every worker that subscribes to ``topic``, and return how many received it.
 
         Raises Overloaded if a subscriber's queue is full: publish more slowly.
         """

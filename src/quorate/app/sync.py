@@ -56,7 +56,11 @@ class SyncRunning:
         return self
 
     def call(self, call: Coroutine[Any, Any, T]) -> T:
-        """Execute a call of a component and return its result: ``running.call(Cart.at("anna").add(item))``."""
+        """Execute a call of a component and return its result: ``running.call(Cart.at("anna").add(item))``.
+
+        ``call`` is what a coroutine would await. Raises the errors of that call, ConfigError if the app is not
+        connected, and ConnectionLost if another thread closes the connection meanwhile.
+        """
         try:
             connection = self._current()
         except BaseException:
@@ -65,7 +69,10 @@ class SyncRunning:
         return connection.run(call)
 
     def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
-        """Yield the values of a search or a stream: ``for key, order in running.iterate(Order.open.find("anna"))``."""
+        """Yield the items of a search or a stream: ``for key, order in running.iterate(Order.open.find("anna"))``.
+
+        ``values`` is what a coroutine would read with ``async for``. The errors are those of :meth:`call`.
+        """
 
         async def advance() -> list[T]:
             async for value in values:

@@ -67,7 +67,7 @@ class ManualClock(Clock):
         return self._now
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> Alarm:
-        """Call a function when the clock has been advanced by this much."""
+        """Call ``function`` when the clock has been advanced by ``seconds``."""
         if seconds <= 0:
             return asyncio.get_running_loop().call_soon(function)
         alarm = _Alarm(self._now + seconds, next(self._numbers), function)
@@ -75,7 +75,11 @@ class ManualClock(Clock):
         return alarm
 
     async def advance(self, duration: Duration) -> None:
-        """Move the time forward. All that becomes due runs at its own time, in order, and ends before this returns."""
+        """Move the time forward by ``duration``: ``await rig.clock.advance(timedelta(days=1))``.
+
+        All that becomes due runs at its own time, in order, and ends before this returns. Raises InvalidArgument for an
+        invalid duration, and RequestTimeout if the app does not settle.
+        """
         until = self._now + to_seconds(duration, "duration")
         await self._settle()
         while self._alarms and self._alarms[0].due <= until:
@@ -209,7 +213,10 @@ class AppRig:
             self._used[activation] = None
 
     async def journal(self, run: WorkflowHandle[Any, Any]) -> bytes:
-        """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`."""
+        """Return the stored form of a run as JSON, for :func:`quorate.testing.replay`.
+
+        ``run`` is a handle, such as ``Checkout.at("order-17")``. Raises InvalidArgument for anything else.
+        """
         if not isinstance(run, WorkflowHandle):
             raise InvalidArgument(f"invalid run {run!r}: expected a handle, such as Checkout.at('order-17')")
         return await export_journal(run)
@@ -217,7 +224,11 @@ class AppRig:
     # Faults
 
     def worker_of(self, component: Component[Any] | WorkflowHandle[Any, Any]) -> Running:
-        """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``. Raises Unreachable if none does."""
+        """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``.
+
+        ``component`` is a reference or the handle of a run. Raises InvalidArgument for anything else, and Unreachable
+        if no worker owns the key.
+        """
         reference = _reference_of(component)
         for worker in self.workers:
             if worker.host is not None and (reference.definition.name, reference.slot) in worker.host.owned:
@@ -230,6 +241,8 @@ class AppRig:
         Its running call is interrupted, and ``on_deactivate`` is not called. The next call or reminder activates the
         key from its stored state; a singleton or a daemon is activated at once. The run of a workflow is replayed, and
         repeats the steps that were interrupted.
+
+        ``component`` is a reference or the handle of a run. Raises InvalidArgument for anything else.
         """
         reference = _reference_of(component)
         for host in [worker.host for worker in self.workers if worker.host is not None]:
@@ -249,6 +262,9 @@ class AppRig:
 
         Its connections break, its calls and jobs are interrupted, its waiting casts are lost, and ``on_deactivate`` is
         not called. Its lifespans still end, because the process lives on.
+
+        ``worker`` is one of ``rig.workers``. Raises InvalidArgument for any other, and ConfigError unless
+        :func:`run_app` was given ``workers``.
         """
         if self._outside is None:
             raise ConfigError("cannot kill the worker that makes the test's calls: pass workers=1 or more to run_app()")
@@ -323,6 +339,7 @@ async def run_app(
 ) -> AsyncIterator[AppRig]:
     """Run an app with empty state: ``async with run_app(app, provide={"pool": fake}) as rig``.
 
+    * ``app``: the app under test.
     * ``provide``: resources by name or by class, whose types are not checked; or a list, as for ``app.run()``.
     * ``lifespan``: whether the app's lifespans run. By default they do only without ``provide``, so that a test with
       fakes opens no real connection. Provided resources take precedence.
@@ -333,6 +350,8 @@ async def run_app(
       kill them. By default there is one worker, and the test's calls start inside it.
     * ``replay``: unload each run of a workflow after each step, and replay it. This finds code that would be stuck
       after a crash.
+
+    Raises InvalidArgument for an invalid option.
     """
     if start is not None and (not isinstance(start, datetime) or start.tzinfo is None):
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")

@@ -39,6 +39,7 @@ def router(
 
     The process serves them while it is inside ``app.run()`` or ``app.connect()``.
 
+    * ``app``: the app whose parts are served.
     * ``expose``: methods of components, workflows, and signals and outputs of workflows. For a member that several
       classes inherit, write a pair: ``(Cart, Cart.add)``.
     * ``authorize``: is called with the request and its :class:`~quorate.app.HttpCall`, and returns

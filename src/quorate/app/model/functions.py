@@ -61,7 +61,10 @@ def now() -> datetime:
 
 
 def wait(call: Coroutine[Any, Any, T], /) -> T:
-    """The ``await`` of plain ``def`` methods and jobs: ``total = q.wait(self.state.get(int, default=0))``."""
+    """The ``await`` of plain ``def`` methods and jobs: ``total = q.wait(self.state.get(int, default=0))``.
+
+    ``call`` is the coroutine to wait for. Raises its errors, and ConfigError outside of such a method or job.
+    """
     context = current.get()
     if context is None or asyncio._get_running_loop() is not None:
         call.close()

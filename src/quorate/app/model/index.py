@@ -46,6 +46,8 @@ class Index(Generic[V]):
     ``function`` maps a value of ``type`` to a scalar, to a tuple of scalars, or to None for a key that is left out. It
     must depend on the value alone. If it raises, the write is refused. Increase ``version`` whenever its results change
     for stored values; the index is then rebuilt while the app runs.
+
+    Raises ConfigError for an invalid function or version.
     """
 
     def __init__(self, type: type[V], function: Callable[[V], Term], *, version: int = 1) -> None:
@@ -83,8 +85,11 @@ class BoundIndex(Generic[K, V]):
     ) -> Matches[K, V]:
         """Return the matching keys with their committed values: ``async for key, order in index.find("anna")``.
 
-        ``first_parts`` fix the first parts of the function's result, and ``since <= part < before`` bounds the next
-        one. Matches are ordered by result and then by the bytes of the key. ``cursor`` continues an earlier search.
+        * ``first_parts``: the values that the first parts of the function's result must have.
+        * ``since``, ``before``: bounds of the next part, so that ``since <= part < before``.
+        * ``reverse``: begin with the last match. Matches are ordered by result and then by the bytes of the key.
+        * ``limit``: the highest number of matches.
+        * ``cursor``: the ``cursor`` of an earlier search, which this one continues.
 
         Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete, and InvalidArgument
         for conditions whose number or types no row has.
@@ -95,7 +100,10 @@ class BoundIndex(Generic[K, V]):
         return Matches(definition, self._index.type, query if cursor is None else query.resume(cursor), limit)
 
     async def count(self, *first_parts: Scalar, since: Scalar | None = None, before: Scalar | None = None) -> int:
-        """Return the number of keys that :meth:`find` would yield."""
+        """Return the number of keys that :meth:`find` would yield for ``first_parts``, ``since`` and ``before``.
+
+        Raises InvalidArgument for an invalid condition, and IndexNotReady while the index is not complete.
+        """
         definition, query = self._query(first_parts, since, before, False)
         count: int = await definition.runtime().search(Count(query), int)
         return count

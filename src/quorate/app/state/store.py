@@ -56,22 +56,25 @@ class StateStore(Protocol):
     """The size in bytes up to which a head or an entry certainly fits."""
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
-        """Take a slot. When this returns, no commit of a lower epoch takes effect any more.
+        """Take the slot ``slot_id`` at ``epoch``. When this returns, no commit of a lower epoch takes effect.
 
         May be repeated, and may raise Moved if the slot was taken at a higher epoch.
         """
 
     def load(self, address: Address) -> Awaitable[tuple[int, bytes]]:
-        """Return the version and the head of a key. The head is empty if there is none."""
+        """Return the version and the head of the key at ``address``. The head is empty if there is none."""
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
-        """Return one entry of a key, or None."""
+        """Return the entry with this ``kind`` and ``name`` of the key at ``address``, or None."""
 
     async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
-        """Return the first ``limit`` entries with ``start <= name < end``, by name. Reminders are never scanned."""
+        """Return the first ``limit`` entries of one ``kind`` that the key at ``address`` has, by name.
+
+        The names are from ``start`` up to but not including ``end``. Reminders are never scanned.
+        """
 
     def commit(self, commit: Commit) -> Awaitable[int]:
-        """Store the changes of a key durably, and return its version. Writing a head gives it a new version.
+        """Store a key's ``commit`` durably, and return its version. Writing a head gives it a new version.
 
         Raises Moved if the slot has another epoch or the key another version, LimitExceeded if the changes do not fit,
         and Indeterminate if the outcome is unknown. After any error but the last, nothing was stored. Commits of one
@@ -79,20 +82,21 @@ class StateStore(Protocol):
         """
 
     def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
-        """Yield the entries of a slot that are due by ``until``, in any order, and then the earliest later one.
+        """Yield the entries of ``slot_id`` that are due by ``until``, in any order, and then the earliest later one.
 
         The caller may pause between entries, and commit meanwhile.
         """
 
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
-        """Return the first ``limit`` keys from ``start`` on that have a head, in the order of their bytes."""
+        """Return the first ``limit`` keys of a ``component`` from ``start`` on that have a head, by their bytes."""
 
     async def entries(
         self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
     ) -> list[Row]:
-        """Return the next ``limit`` entries of a kind in a component, or only those ``of`` one key, in a stable order.
+        """Return the next ``limit`` entries of a ``kind`` in a ``component``, in a stable order.
 
-        ``after`` is a row of the previous page. It may lack its value, and may have been deleted since.
+        * ``of``: only the entries of this key, unless it is None.
+        * ``after``: a row of the previous page. It may lack its value, and may have been deleted since.
         """
 
 
@@ -141,13 +145,19 @@ class IndexStore(Protocol):
     """
 
     async def search(self, range: IndexRange, limit: int, reverse: bool) -> tuple[list[Match], bytes]:
-        """Return the first ``limit`` entries by position, or the last ones in descending order, and the seal."""
+        """Return the first ``limit`` entries of a ``range`` by position, and the seal.
+
+        With ``reverse``, return the last ones in descending order.
+        """
 
     async def count(self, range: IndexRange) -> tuple[int, bytes]:
-        """Return the number of entries, and the seal."""
+        """Return the number of entries in a ``range``, and the seal."""
 
     async def seal(self, component: str, index: str, seal: bytes) -> None:
-        """Store the seal of an index durably. An empty one is deleted, and a missing one is read as empty."""
+        """Store the ``seal`` of an ``index`` of a ``component`` durably.
+
+        An empty seal is deleted, and a missing one is read as empty.
+        """
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):

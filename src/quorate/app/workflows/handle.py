@@ -68,7 +68,10 @@ def seconds_to_wait(duration: Duration, name: str) -> float:
 @final
 @dataclass(init=False, eq=False)
 class Signal(Generic[T]):
-    """A value that a run can wait for: ``paid = q.Signal(Payment)`` in the class of a workflow."""
+    """A value that a run can wait for: ``paid = q.Signal(Payment)`` in the class of a workflow.
+
+    ``type`` is the type of the value. Leave it out for a signal without a value.
+    """
 
     name: str
 
@@ -86,7 +89,11 @@ class Signal(Generic[T]):
         self.name = self.name or name
 
     def wait(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, T]:
-        """Return the oldest unread signal, or wait for one. Raises WaitTimeout if none arrives in time."""
+        """Return the oldest unread signal, or wait for one: ``payment = await self.paid.wait(timeout=3600)``.
+
+        ``timeout`` is in seconds or a timedelta; None waits without a limit. Raises WaitTimeout if no signal arrives in
+        time, and ConfigError outside of ``run``.
+        """
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         return current_replay(f"{self.name}.wait()").signal(self.name, self.type, seconds)
 
@@ -234,9 +241,14 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         return self._decode_result(outcome.value)
 
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
-        """Send a signal, which is kept until the run waits for it. A repeated ``idempotency_key`` sends nothing.
+        """Send a signal, which is kept until the run waits for it: ``await run.signal(Checkout.paid, payment)``.
 
-        Raises NoSuchRun, RunEnded, and Overloaded if 1,000 of these are unread.
+        * ``signal``: a :class:`Signal` of the workflow's class.
+        * ``value``: a value of the signal's type.
+        * ``idempotency_key``: signals with the same key are delivered once within 24 hours.
+
+        Raises InvalidArgument if the signal or the value does not fit, NoSuchRun, RunEnded, and Overloaded if the run
+        has 1,000 unread signals with this name.
         """
         program = self._program
         if not isinstance(signal, Signal) or signal.name not in program.signals:

@@ -338,7 +338,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
-        """Return the status that a record shows."""
+        """Return the status that the ``record`` of the run ``id`` of a ``workflow`` shows."""
         ended = None if record.ended is None else to_datetime(record.ended)
         waits = tuple(entry.name for entry in record.waits)
         if record.is_queued:

@@ -29,7 +29,7 @@ def is_replaying() -> bool:
 
 
 def logger(name: str | None = None) -> logging.Logger:
-    """Return ``logging.getLogger(name)``, which from now on drops the records of ``run`` during a replay.
+    """Return the logger called ``name``, which from now on drops the records of ``run`` during a replay.
 
     In ``run`` and in steps, a message begins with the workflow and the run's id. Each record also has them as the
     attributes ``workflow`` and ``run_id``, which are empty outside of runs.

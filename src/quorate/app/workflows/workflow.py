@@ -57,26 +57,45 @@ class Workflow(Generic[In, Out]):
     __quorate__: ClassVar[Any] = None  # the Definition of its component
 
     async def run(self, input: In, /) -> Out:
-        """The workflow. It is replayed, so everything that has an effect or may differ belongs in a step."""
+        """The code of the workflow. Override it. ``input`` is the value with which the run was started.
+
+        This method is replayed, so everything that has an effect or may differ belongs in a step.
+        """
         raise NotImplementedError
 
     def sleep(self, duration: Duration) -> Coroutine[Any, Any, None]:
-        """Wait until ``duration`` after ``q.now()``. The run uses no memory meanwhile."""
+        """Wait until ``duration`` after ``q.now()``, in seconds or as a timedelta. The run uses no memory meanwhile.
+
+        Raises InvalidArgument for an invalid duration, and ConfigError outside of :meth:`run`.
+        """
         return current_replay("self.sleep()").sleep(seconds_to_wait(duration, "duration"))
 
     def on_failure(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
-        """Add a step or an idempotent call that runs if the run fails. The last one added runs first.
+        """Add a compensation, which runs if the run fails: ``self.on_failure(self.refund, order.id)``.
 
-        Add it before the action that it undoes. It also runs if that action failed or never started.
+        * ``method``: a step or an idempotent call.
+        * ``arguments``, ``named``: the arguments of that method.
+
+        The last one added runs first. Add it before the action that it undoes. It also runs if that action failed or
+        never started.
+
+        Raises ConfigError outside of :meth:`run`.
         """
         current_replay("self.on_failure()").on_failure(method, arguments, named)
 
     def patched(self, name: str) -> bool:
-        """Return False for runs that passed this point before the patch existed, and True for all others."""
+        """Return False for runs that passed this point before the patch existed, and True for all others.
+
+        ``name`` identifies the change, as in ``if self.patched("send-receipt"):``. Raises ConfigError outside of
+        :meth:`run`.
+        """
         return current_replay("self.patched()").patched(name)
 
     def restart(self, input: In) -> NoReturn:
-        """Begin again with an empty journal. Unread signals and a pending cancel stay, and compensations do not."""
+        """Begin again with a new ``input`` and an empty journal.
+
+        Unread signals and a pending cancel stay, and compensations do not. Raises ConfigError outside of :meth:`run`.
+        """
         current_replay("self.restart()").restart(input)
 
     if not TYPE_CHECKING:
@@ -91,7 +110,13 @@ class Workflow(Generic[In, Out]):
 
     @classmethod
     def at(cls, id: str, /, *, timeout: Duration = 5.0, idempotency_key: str | None = None) -> WorkflowHandle[In, Out]:
-        """Return the handle of the run with this id. The options are those of :meth:`Component.at`."""
+        """Return the handle of a run, which need not exist yet: ``await Checkout.at("order-17").start(order)``.
+
+        * ``id``: the id of the run, which is text of 1 to 256 bytes.
+        * ``timeout``, ``idempotency_key``: as in :meth:`Component.at`, for each request of the handle.
+
+        Raises InvalidArgument for an invalid id or option, and ConfigError outside of a running app.
+        """
         definition = cls.__dict__.get("__quorate__")
         if definition is None:
             raise ConfigError(f"{cls.__name__} does not belong to an app: decorate it with @app.workflow")
@@ -126,12 +151,15 @@ def step(
 ) -> Any:
     """Mark a method of a workflow whose outcome is stored. It runs at least once; a plain ``def`` runs in a thread.
 
+    * ``function``: the method.
     * ``retry``: what happens if it raises an error that is not declared; see :class:`Retry`.
     * ``timeout``: the time limit of one attempt.
     * ``concurrency``: how many attempts at this step one worker runs at a time.
     * ``limit``: a limit of the app, in which each attempt holds a place. The wait does not count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
+
+    Raises InvalidArgument for an invalid timeout, and ConfigError for another invalid option or a method that yields.
     """
     if not isinstance(retry, Retry):
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
@@ -160,12 +188,18 @@ def step(
 
 
 def step_id() -> str:
-    """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key."""
+    """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key.
+
+    Raises ConfigError outside of a step.
+    """
     return _current_step("q.step_id()").step_id
 
 
 def attempt() -> int:
-    """Return the number of the running attempt at a step, from 1. One that was not counted leaves it unchanged."""
+    """Return the number of the running attempt at a step, from 1. One that was not counted leaves it unchanged.
+
+    Raises ConfigError outside of a step.
+    """
     return _current_step("q.attempt()").attempt
 
 

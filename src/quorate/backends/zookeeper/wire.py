@@ -18,6 +18,8 @@ from typing import Any, Final, final
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.protocol.serialization import Create
 
+from quorate._system import HAS_EVENTFD
+
 __all__ = ["CreateContainer", "Handler"]
 
 READ_BYTES: Final = 1 << 14
@@ -131,7 +133,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
             call()
 
     def create_socket_pair(self) -> Any:
-        if hasattr(os, "eventfd"):  # on Linux
+        if HAS_EVENTFD:
             counter = _WakeCounter()
             return counter, counter
         return super().create_socket_pair()

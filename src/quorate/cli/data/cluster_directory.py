@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from quorate._system import keep_port
 from quorate.errors import ConfigError
 from quorate.version import __version__
 
@@ -133,11 +134,8 @@ class ClusterDirectory:
         new.replace(self.path / MANIFEST)
 
     def _reserve(self, port: int) -> int:
-        reservation = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        self._sockets.append(reservation)
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            reservation.bind((HOST, port))
+            reservation = keep_port(HOST, port)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise ConfigError(
@@ -145,6 +143,7 @@ class ClusterDirectory:
                     "another --port and --dir"
                 ) from None
             raise ConfigError(f"cannot use port {port}: {error.strerror}; choose another --port") from None
+        self._sockets.append(reservation)
         return int(reservation.getsockname()[1])
 
     @property

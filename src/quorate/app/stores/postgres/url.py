@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from quorate._system import TCP_KEEPIDLE
 from quorate.errors import ConfigError
 
 __all__ = ["DatabaseUrl", "parse_url"]
@@ -50,7 +51,7 @@ _SSL_SPELLINGS: Final = {
     "sslmode": {"": ""} | {spelling: mode for mode in _SSL_MODES for spelling in (mode, mode.replace("-", "_"))},
 }
 _TCP_OPTIONS: Final = {
-    "keepalives_idle": ("TCP_KEEPIDLE", 30), "keepalives_interval": ("TCP_KEEPINTVL", 0),
+    "keepalives_idle": (TCP_KEEPIDLE, 30), "keepalives_interval": ("TCP_KEEPINTVL", 0),
     "keepalives_count": ("TCP_KEEPCNT", 0), "tcp_user_timeout": ("TCP_USER_TIMEOUT", 0),
 }  # fmt: skip
 """Each option with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import click
 
+from quorate._system import die_with_parent
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
 from quorate.cli.inputs.local_cluster import local_url
 from quorate.cli.inputs.options import console_option
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
-from quorate.cli.processes.parent import die_with_parent
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from quorate._system import ChildGuard
 from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory
@@ -120,13 +121,14 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
     """Wait for a leader, run the command, and return its exit code."""
     while nodes.leader is None:
         nodes.poll()
-    process = None
+    process = guard = None
     try:
         with _deferring_signals():  # an interrupt inside Popen would leave a process that nothing stops
             try:
                 process = subprocess.Popen(command, env={**os.environ, "QUORATE_URL": url}, close_fds=False)
             except OSError as error:
                 raise ConfigError(f"cannot run {command[0]}: {os.strerror(start_errno(error, command[0]))}") from None
+            guard = ChildGuard(process.pid, always=True)
         while (code := process.poll()) is None:
             nodes.poll()
     except BaseException:
@@ -134,6 +136,9 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
             process.terminate()
             process.wait()
         raise
+    finally:
+        if guard is not None:
+            guard.release()
     return shell_exit_code(code)
 
 
