@@ -33,6 +33,14 @@ def requests_of(world, name="Flow"):
     return world.rig.running.host.environment.problems.outcomes[name].total
 
 
+async def wake_late(world, run, seconds):
+    """Let time pass in which no timer fires, as in an outage."""
+    worker = world.rig.running
+    world.rig.clock._now += seconds
+    worker.engine.dispatcher.scheduler.own(worker.host.owned["Flow", run.slot])
+    await world.rig.settle()
+
+
 @pytest.fixture
 def patient_answers(monkeypatch):
     monkeypatch.setattr(answers, "HOLD_SECONDS", PATIENCE)
@@ -324,12 +332,31 @@ async def test_wait_that_is_given_up_within_its_commit_has_no_effect(world):
         return [task.cancelled() for task in sleeps], await self.go.wait()
 
     run = await world.run(script)
-    world.rig.clock._now += 100
-    await run.signal(world.Flow.paid, Payment("only wakes the run"))
-    await world.rig.clock.advance(1)
+    await wake_late(world, run, 100)
     await run.signal(world.Flow.go, "went")
     assert await run.result(timeout=PATIENCE) == [[False, True, True], "went"]
     assert [step.name for step in (await world.control.report("Flow", "run")).steps].count("sleep") == 3
+
+
+@pytest.mark.parametrize("then", ["nothing", "signal", "child"])
+@in_world(replay=True)
+async def test_timeout_that_has_passed_in_an_outage_loses_against_what_was_stored_in_time(world, then):
+    async def script(self, input):
+        if then == "child":
+            await world.Flow.at("child").start(None)
+        async with asyncio.timeout(120):
+            await self.sleep(60)
+            if then != "nothing":
+                await (self.go.wait() if then == "signal" else world.Flow.at("child").result())
+        return await self.do("in time")
+
+    world.scripts["child"] = three_steps
+    run = await world.run(script)
+    if then == "signal":
+        await run.signal(world.Flow.go, None)
+        await world.rig.settle()
+    await wake_late(world, run, 200)
+    assert await world.status_of(run) == "completed"
 
 
 @in_world

@@ -106,24 +106,26 @@ class Waits:
                 events.append(((signal.started, signal.started), step, signal))
         if not events:
             return []
-        _, step, arrival = min(events, key=lambda event: event[0])
+        (ended, _), step, arrival = min(events, key=lambda event: event[0])
         if arrival is not None and step.kind == "signal":
             fields["signals"] = await stored.remove_signal(step.source)
         outcomes = [(step.key, self._outcome(step, arrival, now))]
         if stored.is_finalized and not has_signals:
-            outcomes += self._take_more(step, now, outcomes[0][1].size)
+            outcomes += self._take_more(step, ended, now, outcomes[0][1].size)
         return outcomes
 
-    def _take_more(self, first: Step, now: float, size: int) -> list[tuple[str, JournalEntry]]:
+    def _take_more(self, first: Step, ended: float, now: float, size: int) -> list[tuple[str, JournalEntry]]:
         """Return the other sleeps and children that have ended and fit into the commit.
 
-        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal.
+        The code may give one up when it gets an earlier one. That loses nothing, as it would lose a signal. It may
+        also go on to wait for a signal or a child that is stored already, and that must win over a later timeout.
         """
+        until = min(ended, now) if self._stored.record.signals or self._children else now
         taken: dict[str, JournalEntry | None] = {first.key: None}
         while (end := self._first_end()) is not None and len(taken) < self._stored.entries_max // 2:
             time, _, step, arrival = end
             if step.key not in taken:
-                if (arrival is None and time > now) or step.kind == "signal":
+                if (arrival is None and time > until) or step.kind == "signal":
                     break
                 entry = self._outcome(step, arrival, now)
                 if (size := size + entry.size) > self._stored.value_max // 2:
