@@ -26,19 +26,25 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 @final
 class HeldAnswer:
-    """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once."""
+    """Takes the answer of the running call, and holds it until :meth:`send`. An error passes at once.
 
-    __slots__ = ("_deadlines", "_reply", "_send", "_until", "is_sent")
+    So does the ``outcome`` of a run that has ended already, which may be erased before its caller could ask for it.
+    """
 
-    def __init__(self, call: Incoming, deadlines: Deadlines) -> None:
+    __slots__ = ("_deadlines", "_outcome", "_reply", "_send", "_until", "is_sent")
+
+    def __init__(self, call: Incoming, deadlines: Deadlines, outcome: JournalEntry | None = None) -> None:
         self.is_sent = False
         self._send = divert_answer(call, self._hold)
         self._until = call.arrived_at + min(call.timeout / 2, HOLD_SECONDS)
         self._deadlines = deadlines
+        self._outcome = outcome
         self._reply: Reply | None = None
 
     def _hold(self, answer: Message) -> None:
-        if isinstance(answer, Reply) and not self.is_sent and time.monotonic() < self._until:
+        if isinstance(answer, Reply) and self._outcome is not None:
+            self._send(Reply(answer.id, msgspec.Raw(_encode(self._outcome)), answer.is_open))
+        elif isinstance(answer, Reply) and not self.is_sent and time.monotonic() < self._until:
             self._reply = answer
             self._deadlines.add(self._until, HeldAnswer.send, self)
         else:

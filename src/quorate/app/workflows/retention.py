@@ -17,6 +17,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.core._core import Batch, Changes
+from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.delivery.fair_queue import QueuePolicy
@@ -33,8 +34,9 @@ __all__ = ["Retention"]
 ERASING: Final = QueuePolicy(8, 1)
 BATCH_RUNS: Final = 128
 LATE_SHARE: Final = 0.2
-LATE_SECONDS_MAX: Final = 60.0
-"""A slot's runs are erased together, and so up to this share of their retention late, or this many seconds."""
+LATE_SECONDS_MAX: Final = 30.0
+"""A slot's runs are erased together, and so up to this share of their retention late, or this many seconds.
+After a minute, health would call them overdue."""
 BUSY_SECONDS: Final = 5.0
 CALLERS_MAX: Final = 10_000
 
@@ -58,14 +60,20 @@ class Retention(WorkKind):
         self._host = host
         self._clock = host.storage.clock
         self._answered: dict[str, int] = {}
-        """For each recent caller, the number below which its calls have no copy under way."""
+        """For each recent caller, the number below which its calls have been answered or given up."""
 
     def note_caller(self, caller: str, lowest: int) -> None:
         """Note what a call says about the earlier ones; see :class:`CallId`. Their runs need leave no mark."""
-        if lowest > self._answered.get(caller, 0):
+        if (
+            lowest > self._answered.get(caller, 0) and "/" not in caller
+        ):  # the name of a nested call is rarely used again
             if len(self._answered) >= CALLERS_MAX:
                 self._answered.clear()
             self._answered[caller] = lowest
+
+    def is_late_copy(self, call_id: CallId) -> bool:
+        """Return whether the caller has gone on from a call. Its run may have been erased without a mark."""
+        return call_id.number < self._answered.get(call_id.caller, 0)
 
     def label(self, name: bytes, receiver: Hashable) -> str:
         """See :class:`WorkKind`."""
