@@ -160,6 +160,7 @@ async def test_execute_works_with_a_worker_that_lacks_it(world):
 # The stored form
 
 
+@pytest.mark.own_store
 @in_event_loop
 async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes():
     app = q.App("runs")
