@@ -1,11 +1,14 @@
 """Active keys cost the garbage collector nothing, and are collected as usual afterwards."""
 
+import asyncio
 import gc
 import weakref
 
+import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
+from quorate.app.runtime.host import DEACTIVATE_BATCH
 from quorate.testing import run_app
 
 
@@ -41,3 +44,25 @@ async def test_collector_skips_active_keys_and_frees_their_cycles_later():
         await rig.settle()
         gc.collect()
         assert len(instances) == 0
+
+
+@in_event_loop
+async def test_collector_sees_the_keys_of_a_worker_whose_stop_was_canceled():
+    app, instances = q.App("collected"), []
+
+    @app.sharded(slots=4)
+    class Key(q.Component[int]):
+        @q.call
+        async def touch(self) -> None:
+            instances.append(self)
+
+    async with quorate.aio.local() as client:
+        worker = await app.run(client).__aenter__()
+        for key in range(2 * DEACTIVATE_BATCH):
+            await Key.at(key, timeout=PATIENCE).touch()
+        stopping = asyncio.ensure_future(worker.__aexit__(None, None, None))
+        while worker.host.active["Key"] == len(instances):
+            await asyncio.sleep(0)
+        stopping.cancel()
+        await asyncio.wait([stopping])
+    assert all(map(gc.is_tracked, instances))

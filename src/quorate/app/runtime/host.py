@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line
+from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line, set_collected
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Claim, SlotId
 from quorate.app.core.records.wire import STEP, Call, SendAnswer
@@ -502,6 +502,8 @@ class Host(BaseHost):
 
     async def stop(self) -> None:
         """Refuse the calls that still wait, and give casts a moment to reach the next owners."""
+        for activation in self.activations():  # a canceled stop leaves some, which could never be freed
+            set_collected(activation, True)
         for checks in self._idle_checks.values():
             checks.close()
         for slot_id, parked in list(self._parked.items()):

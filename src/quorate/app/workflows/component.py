@@ -189,7 +189,8 @@ class Runs(Component[str]):
     def on_driver_gone(self) -> None:
         """See :class:`Owner`. A run whose outcome has reached its caller is rarely read again."""
         if answers := self._answers:
-            outcome = self._stored.last_entry if self._stored.is_durable else None
+            has_ended = self._stored.record.ended is not None and self._stored.is_durable
+            outcome = self._stored.last_entry if has_ended else None
             self._answers = None
             for answer in answers:
                 answer.send(outcome)
@@ -223,6 +224,8 @@ class Runs(Component[str]):
     async def _start(self, input: Any, options: StartOptions | None = None) -> None:
         program, stored, context = self.__quorate_program__, await self._load(), current.get()
         if context is not None and context.call_id is not None:
+            if not stored.exists and self.engine.retention.is_late_copy(context.call_id):
+                raise Refused(Rejected("this is a late copy of a call that has been answered; it was not run again"))
             self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
         with _refusing():
             if not stored.exists:
@@ -247,10 +250,14 @@ class Runs(Component[str]):
                     f"{self._activation} was started with another input{where}: use a new id for a new run"
                 )
 
-    def _answer_at_end(self) -> None:
+    async def _answer_at_end(self) -> None:
         """Hold the answer of the running ``execute`` while the run has a driver. Middleware has to see ``result``."""
         invocation = current.get()
-        if self._driver is not None and type(invocation) is Incoming and invocation.info is None:
+        if type(invocation) is not Incoming or invocation.info is not None:
+            return
+        if self._stored.record.ended is not None:
+            HeldAnswer(invocation, self.engine.environment.deadlines, await self._stored.outcome())
+        elif self._driver is not None:
             answers = self._answers = self._answers or []
             answers[:] = [answer for answer in answers if not answer.is_sent]
             answers.append(HeldAnswer(invocation, self.engine.environment.deadlines))
@@ -504,14 +511,14 @@ def define_workflow(
 
     async def execute(self: Runs, input: Any) -> None:
         await self._start(input)
-        self._answer_at_end()
+        await self._answer_at_end()
 
     async def start_with(self: Runs, input: Any, options: StartOptions) -> None:
         await self._start(input, options)
 
     async def execute_with(self: Runs, input: Any, options: StartOptions) -> None:
         await self._start(input, options)
-        self._answer_at_end()
+        await self._answer_at_end()
 
     members: dict[str, Any] = {"__quorate_program__": program}
     methods: list[Any] = [start, start_with, execute, execute_with]

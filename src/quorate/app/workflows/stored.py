@@ -64,6 +64,7 @@ class StoredRun:
         self._program = program
         self._clock = clock
         self._last_line = ""
+        self._head_bytes_max = min(short_journal.BYTES_MAX, largest // 8)  # a user's store may take only small heads
 
     async def load(self) -> None:
         """Read the record. Raises Unsupported if a later version of Quorate has written it."""
@@ -217,7 +218,7 @@ class StoredRun:
             items = changes.fields.get("journal", head.journal)
             short = pack_step(name, entry, self._last_line, has_scalars) if entry.attempts else None
             item = short_journal.pack(name, entry, self.record) if short is None else short
-            if len(item) + (0 if name == END else sum(map(len, items))) <= short_journal.BYTES_MAX:
+            if len(item) + (0 if name == END else sum(map(len, items))) <= self._head_bytes_max:
                 changes.fields["journal"] = (*items, item)
                 self._last_line = self._last_line if short is None else entry.line
                 return
