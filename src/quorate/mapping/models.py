@@ -24,7 +24,10 @@ from uuid import UUID
 
 from quorate.errors import ConfigError
 
-__all__ = ["Omit", "dump", "is_excluded", "is_generated", "is_model", "is_pydantic", "opaque_parts", "validate"]
+__all__ = [
+    "Omit", "dump", "dump_bare", "has_two_dumps", "is_excluded", "is_generated", "is_model", "is_pydantic",
+    "opaque_parts", "validate",
+]  # fmt: skip
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
@@ -91,6 +94,8 @@ def _without_exclusions(node: Any, classes: set[Any]) -> Any:
     is_schema = isinstance(node.get("type"), str)  # or else it maps the names of fields to their schemas
     if is_schema and _is_serialized_as_any(node):
         return node | {"serialization": {"type": "function-plain", "function": _dump_models}}
+    if is_schema and _hides_serializer(node):
+        return _without_exclusions(node["steps"][0], classes)
     if is_schema and node["type"] in ("model", "dataclass"):
         classes.add(node["cls"])
     parts = {
@@ -107,6 +112,18 @@ def _is_serialized_as_any(schema: dict[str, Any]) -> bool:
     return own.get("type") == "any" or "SerializeAsAny" in getattr(own.get("function"), "__qualname__", "")
 
 
+def _hides_serializer(schema: dict[str, Any]) -> bool:
+    """Return whether a constraint such as ``pattern`` follows an encoded type. pydantic then dumps it as plain text."""
+    if schema["type"] != "chain" or "serialization" in schema:
+        return False
+    inner, *constraints = schema["steps"]
+    if any(step.get("schema", {}).get("type") != "str" for step in constraints):
+        return False
+    while "serialization" not in inner and inner["type"].startswith("function-") and "schema" in inner:
+        inner = inner["schema"]
+    return "serialization" in inner or inner["type"] == "json" or _hides_serializer(inner)
+
+
 def _dump_models(value: Any) -> Any:
     """Dump the models in a value, and leave the rest to pydantic."""
     if type(value) in (list, tuple):
@@ -120,20 +137,38 @@ def _dump_python(value: Any) -> Any:
     return _serializer(value.__class__).to_python(value, by_alias=False, round_trip=True)
 
 
-def dump(value: Any, omit: Omit | None = None) -> Any:
+def dump(value: Any) -> Any:
     """Return all data of a value in types that msgspec encodes, including secrets and excluded fields.
 
-    ``omit(record, name)`` says which fields to leave out. Raises ValueError if an extra has the name of a field.
+    Raises ValueError if an extra has the name of a field.
     """
-    return _complete(value, _dump_python(value), omit)
+    return _complete(value, _dump_python(value), None)
+
+
+def dump_bare(value: Any, omit: Omit = lambda record, name: False) -> Any:
+    """Like :func:`dump`, but without the serializers that pydantic skips, such as those of excluded fields.
+
+    Stored digests are made from this form, so it must never change. ``omit(record, name)`` says which fields to leave
+    out. It also lacks the excluded keys of a ``TypedDict``.
+    """
+    return _complete(value, _adapter(value.__class__).dump_python(value, by_alias=False, round_trip=True), omit)
+
+
+@functools.lru_cache(maxsize=1024)
+def has_two_dumps(cls: Any) -> bool:
+    """Return whether :func:`dump` and :func:`dump_bare` may differ for a class."""
+    return _serializer(cls) is not _adapter(cls).serializer
 
 
 def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
-    """Add what pydantic left out of a dump: it dumps for display, and hides data that has to be stored."""
+    """Add what pydantic left out of a dump: it dumps for display, and hides data that has to be stored.
+
+    ``omit`` is None for :func:`dump`.
+    """
     if type(dumped) in _SCALARS:
         return dumped
     if _is_model_class(type(dumped)):
-        return dump(dumped, omit)
+        return dump(dumped) if omit is None else dump_bare(dumped, omit)
     if _is_model_class(type(value)):
         if value.__pydantic_root_model__:
             return _complete(value.root, dumped, omit)

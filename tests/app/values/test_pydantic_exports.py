@@ -164,8 +164,6 @@ def test_no_option_changes_a_value_at_any_place(record, place):
     for option in options():
         if place == "field" or any(name.startswith("exclude") for name in option):
             for kind, given in (pydantic.Base64Bytes, INPUTS[0]), (pydantic.Json[str], INPUTS[1]), (Decimal, "1.50"):
-                if "coerce_numbers_to_str" in option and kind is not Decimal:
-                    continue  # pydantic drops the type's serializer, and cannot read its own dump either
                 annotation = Annotated[kind, pydantic.Field(**option)]
                 outcomes[str(option), str(kind)] = outcome(annotation, given, record, place)
     assert [case for case, result in outcomes.items() if result == "changed"] == []

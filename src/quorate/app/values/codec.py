@@ -19,7 +19,7 @@ import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.annotations import class_of, members
-from quorate.app.values.fidelity import SCALARS, find_changes
+from quorate.app.values.fidelity import SCALARS, find_changes, is_equal
 from quorate.errors import ConfigError
 from quorate.mapping import models
 
@@ -95,11 +95,33 @@ class Codec:
         return self._converter(cls) is not None or models.is_pydantic(cls)
 
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
+        """Return the plain data of a value. With ``omit``, it is for a digest."""
         converter = self._converter(type(value))
         if converter is None and not models.is_pydantic(type(value)):
             raise TypeError(f"objects of type {type(value).__name__} have no encoding; see app.codec()")
         with _as_value_error():
-            return models.dump(value, omit) if converter is None else converter.encode(value)
+            if converter is not None:
+                return converter.encode(value)
+            if omit is not None:
+                with contextlib.suppress(Exception):  # only its serializer can encode some field
+                    return models.dump_bare(value, omit)
+            return self._faithful_dump(value) if models.has_two_dumps(value.__class__) else models.dump(value)
+
+    def _faithful_dump(self, value: Any) -> Any:
+        """Dump a model with excluded fields. One of them may need its serializer, and another be masked by it.
+
+        The bare form is the one of Quorate 0.3, so it is used whenever it is read back unchanged.
+        """
+        full = None
+        with contextlib.suppress(Exception):  # serializers and validators may raise anything
+            full = models.dump(value)
+        with contextlib.suppress(Exception):
+            if is_equal(bare := models.dump_bare(value), full):
+                return full
+            copy = models.validate(value.__class__, msgspec.msgpack.decode(self.encode(bare)))
+            if value == copy or (models.dump_bare(copy) == bare and (full is None or models.dump(copy) == full)):
+                return bare
+        return models.dump(value) if full is None else full
 
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
         data = self.encode(value)
