@@ -66,13 +66,13 @@ def test_find_reads_conditions_as_the_types_of_the_index(url, store, shell):
         assert [[row["value"]["cents"] for row in page] for page in pages] == [[5, 4, 3], [2, 1, 0]]
         assert '"customer": "7"' in shell.run("find orders Order by_customer 7 1").stdout
         assert shell.run("find orders Order by_customer nobody").stdout == "no matches\n"
+        assert found(shell, "by_customer nobody x") == [], "the rows of another first part may have other types"
         for command, text in {
             "by_name": "its workers declare by_customer, by_day, tenths",
             "by_customer 7 many": "the index has a number there",
             "by_customer 7 nan": "the index has a number there",
             "by_day 2026-01-01": "with a time zone, as 2026-03-01T00:00:00Z",
             "by_day --since 2026-01-01": "with a time zone, as 2026-03-01T00:00:00Z",
-            "by_customer nobody x": "the index has a number there",
             "by_customer 7 1 2": "but its function returns (text, a number)",
             "tenths --after damaged": "invalid cursor",
             "tenths \udcff": "UTF-8",

@@ -507,10 +507,9 @@ async def test_conditions_that_no_row_can_match_are_refused(stored):
         await order.at("k").put(Record("anna", 1))
         assert await order.pair.count("nobody", right) == await order.single.count(before=right) == 0
         searches = [(order.single, (right, right), {}), (order.single, (right,), {"since": right})]
-        searches += [(order.pair, (name, right, right), {}) for name in ("anna", "nobody")]
+        searches += [(order.pair, ("anna", right, right), {})]
         for wrong in SAMPLES[:stored] + SAMPLES[stored + 1 :]:
-            searches += [(order.single, (wrong,), {}), (order.pair, ("nobody",), {"before": wrong})]
-            searches += [(order.pair, (name, wrong), {}) for name in ("anna", "nobody")]
+            searches += [(order.single, (wrong,), {}), (order.pair, ("anna", wrong), {})]
         for index, parts, bounds in searches:
             with pytest.raises(InvalidArgument, match="but its function returns"):
                 await listed(index.find(*parts, **bounds))
@@ -525,3 +524,20 @@ async def test_search_without_matches_is_accepted_if_another_row_has_its_types()
         await order.at("a").put(Record("anna", 0))
         await order.at("b").put(Record("ben", 5))
         assert await order.mixed.count("anna", 5) == 0
+
+
+@asynchronous
+async def test_search_is_accepted_before_any_row_has_its_shape():
+    app, order = program(
+        tagged=lambda order: ("cents", order.cents) if order.cents else ("name", order.customer),
+        optional=lambda order: (order.customer, order.cents) if order.cents else order.customer,
+    )
+    async with run_app(app):
+        await order.at("a").put(Record("anna", 0))
+        assert await order.tagged.count("cents", 5) == await order.tagged.count("cents", since=5) == 0
+        assert await order.optional.count("anna", 5) == await order.optional.count("anna", since=5) == 0
+        assert await listed(order.optional.find("anna", 5)) == []
+        await order.at("b").put(Record("anna", 5))
+        for parts in ("anna", "5"), ("anna", 5, 5):
+            with pytest.raises(InvalidArgument, match=r"but its function returns \(text, a number\)"):
+                await order.optional.count(*parts)

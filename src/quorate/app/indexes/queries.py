@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dis
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar, final
 from urllib.parse import unquote
 
@@ -20,6 +21,7 @@ from quorate.app.core._core import slot_of
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.indexes.builds import Builds, lacking, read_builds, write_builds
 from quorate.app.indexes.requests import ParseQuery
+from quorate.app.model.definition import Definition
 from quorate.app.model.search import (
     PAGE_ROWS,
     Count,
@@ -52,8 +54,9 @@ PAGE_BYTES: Final = 1 << 20
 class QueryServer:
     """The searches of one worker."""
 
-    def __init__(self, client: Client, table: Table, store: StateStore) -> None:
+    def __init__(self, client: Client, table: Table, store: StateStore, definitions: Mapping[str, Definition]) -> None:
         self._client = client
+        self._definitions = definitions
         self._table = table
         self._store = store
         self._index_store = store if isinstance(store, IndexStore) else None
@@ -166,27 +169,47 @@ class QueryServer:
         return [_families(split_parts(match.name[skip:])) for match in matches]
 
     async def _check_shape(self, query: Query) -> None:
-        """Raise InvalidArgument if a search has found nothing because no row has parts of its number and types.
+        """Raise InvalidArgument if a search may have missed rows because of the number or the types of its conditions.
 
-        An index declares no types, so this looks at the first rows that share each prefix of the conditions.
+        An index declares no types, and the type of a part may depend on the parts before it. So this looks at the rows
+        that meet most of the conditions, and refuses the next condition only if no row is seen to have its type.
         """
         parts = split_parts(query.parts)
         shape = _families(parts) + query.family
-        if not shape or (known := (query.component, query.index, query.version, shape)) in self._shapes:
+        if (known := (query.component, query.index, query.version, shape)) in self._shapes:
             return
-        prefixes = [b"".join(parts[:count]) + shape[count : count + 1] for count in reversed(range(len(shape)))]
-        others: list[bytes] = []
-        for limit, prefix in itertools.product((1, PAGE_ROWS), (*prefixes, b"")):
-            others += await self._shapes_after(query, prefix, limit)
-            if any(other.startswith(shape) for other in others):
-                self._shapes.add(known)
+        for met in reversed(range(len(shape))):
+            if nearest := await self._shapes_after(query, b"".join(parts[:met]), 1):
+                break
+        else:  # there are no conditions, or no rows
+            return
+        wanted = shape[: met + 1]
+        if not nearest[0].startswith(wanted):
+            family = await self._family(query, b"".join(parts[:met]), prefix_end(END), b"\xff")
+            if not family and len(wanted) <= self._longest_result(query):  # the part is optional
                 return
-            if not (others or prefix):  # the index is empty
-                return
-        raise InvalidArgument(
-            f"the conditions for {query.component}.{query.index} are {_describe(shape)}, but its function returns "
-            f"{_describe(others[0])}, so nothing can match: pass values of those types, in that order"
-        )
+            returned = nearest[0]
+            prefixes = [b"".join(parts[:count]) + shape[count : count + 1] for count in reversed(range(met + 1))]
+            if family:
+                returned = (*await self._shapes_after(query, b"".join(parts[:met]) + family, 1), returned)[0]
+            for limit, prefix in itertools.product((1, PAGE_ROWS), (*prefixes, b"")):
+                if nearest := [one for one in await self._shapes_after(query, prefix, limit) if one.startswith(wanted)]:
+                    break
+            else:
+                raise InvalidArgument(
+                    f"the conditions for {query.component}.{query.index} are {_describe(shape)}, but its function "
+                    f"returns {_describe(returned)}, so nothing can match: pass values of those types, in that order"
+                )
+        if nearest[0].startswith(shape):
+            self._shapes.add(known)
+
+    def _longest_result(self, query: Query) -> int:
+        """Return the length of the longest tuple that is written out in the function of an index."""
+        definition = self._definitions.get(query.component)
+        index = None if definition is None else definition.indexes.get(query.index)
+        code = None if index is None else getattr(index.function, "__code__", None)
+        steps = () if code is None else dis.get_instructions(code)
+        return max((step.arg or 0 for step in steps if step.opname == "BUILD_TUPLE"), default=0)
 
     async def _parse(self, request: ParseQuery) -> Query:
         query, parts = request.query, list[bytes]()
@@ -200,10 +223,7 @@ class QueryServer:
 
     async def _parse_part(self, query: Query, parts: bytes, text: str) -> bytes:
         """Parse a string as the type that follows ``parts`` in the index."""
-        family = await self._family(query, parts, prefix_end(END), b"\xff")
-        if not family:  # no row begins with these parts, so any other one shows the type
-            position = len(split_parts(parts))
-            family = b"".join(await self._shapes_after(query, b"", 1))[position : position + 1] or b"s"
+        family = await self._family(query, parts, prefix_end(END), b"\xff") or b"s"
         try:
             part = parse_part(text, family)
         except ValueError as error:

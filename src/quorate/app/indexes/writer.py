@@ -37,7 +37,7 @@ class IndexWriter:
     """Gives ``storage.indexers`` an entry for each component that declares an index or may have rows of one."""
 
     def __init__(self, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard) -> None:
-        self.queries: Final = QueryServer(binding.client, index_client.watcher.table, binding.store)
+        self.queries: Final = QueryServer(binding.client, index_client.watcher.table, binding.store, host.definitions)
         self._definitions = definitions = host.definitions
         self._indexers = indexers = host.storage.indexers
         self._binding = binding

@@ -92,7 +92,7 @@ class BoundIndex(Generic[K, V]):
         * ``cursor``: the ``cursor`` of an earlier search, which this one continues.
 
         Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete, and InvalidArgument
-        for conditions whose number or types no row has.
+        for a condition whose type or position does not fit the rows that meet the earlier ones.
         """
         if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int) or limit < 0):
             raise InvalidArgument(f"invalid limit={limit!r}: expected a number of matches, or None for all")
