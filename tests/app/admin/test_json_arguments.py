@@ -34,7 +34,9 @@ class Pay(q.Workflow[None, str]):
 
 @app.sharded(slots=1)
 class Cell(q.Component[str]):
-    pass
+    @q.read
+    async def show(self, name: str, payment: Payment) -> str:
+        return f"{name} {payment.amount}"
 
 
 @pytest.fixture
@@ -74,6 +76,14 @@ def test_worker_that_cannot_parse_a_signal_still_gets_it(shell, result, monkeypa
     monkeypatch.setattr(handler, "parse_signal", refuse)
     shell.run("runs signal till Pay a paid", '{"amount": "12.50"}')
     assert result() == repr(Payment(Decimal("12.50")))
+
+
+def test_call_reads_a_file_unless_its_parameter_takes_the_word_as_text(shell, result, tmp_path):
+    (file := tmp_path / "pay.json").write_text(text := '{"amount": 12.50}', encoding="utf-16")
+    command = f"call {__name__}:app Cell a show @anna --timeout 60"
+    for word in f"@{file}", f"payment=@{file}", "-":
+        assert shell.run(command, word, input=text).stdout == '"@anna 12.50"\n'
+    assert "missing: No such file" in shell.run(command, f"@{tmp_path}/missing", code=2).stderr
 
 
 def test_state_is_set_from_a_file(shell, result, tmp_path):

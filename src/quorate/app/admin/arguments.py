@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from quorate.app.model.definition import Definition
@@ -14,8 +14,13 @@ from quorate.errors import InvalidArgument
 __all__ = ["parse_arguments", "parse_signal"]
 
 
-def parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
-    """Return the arguments in the types that the method declares. Raises InvalidArgument."""
+def parse_arguments(
+    method: Method, words: Sequence[bytes], read_file: Callable[[bytes], bytes] = bytes
+) -> tuple[Any, ...]:
+    """Return the arguments in the types that the method declares. Raises InvalidArgument.
+
+    ``read_file`` returns the JSON for ``@FILE`` or ``-``. Such a word stays text if its parameter takes that text.
+    """
     positional, named = [], {}
     for word in words:
         if not (match := re.fullmatch(rb"([A-Za-z_]\w*)=(.*)", word, re.DOTALL)):
@@ -26,6 +31,12 @@ def parse_arguments(method: Method, words: Sequence[bytes]) -> tuple[Any, ...]:
             named[name] = match[2]
     method.encode_arguments((None,) * len(positional), dict.fromkeys(named))  # checks their number and names
     named |= zip((parameter.name for parameter in method.parameters), positional, strict=False)
+    for parameter in method.parameters:
+        if (word := named.get(parameter.name, b"")) == b"-" or word.startswith(b"@"):
+            try:
+                read_value(parse_word(word), parameter.annotation, method.codec, is_shell=True)
+            except InvalidArgument:
+                named[parameter.name] = read_file(word)
     return read_arguments(method, {name: parse_word(word) for name, word in named.items()}, is_shell=True)
 
 

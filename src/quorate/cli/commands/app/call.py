@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate import aio
-from quorate.cli.commands.app.admin import print_value
+from quorate.cli.commands.app.admin import print_value, read_json
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import readable, report_done
@@ -32,9 +32,9 @@ def call(
 ) -> None:  # fmt: skip
     """Call a method, and print its result as JSON.
 
-    Each argument is JSON or NAME=JSON. Plain text needs no quotes, unless it looks like JSON: write '"10115"'. A
-    singleton has no KEY, and the KEY of a daemon is the name of its node or worker. A stream prints one line for each
-    value.
+    Each argument is JSON or NAME=JSON. Plain text needs no quotes, unless it looks like JSON: write '"10115"'. For
+    a parameter that does not take text, @FILE reads JSON from a file, and - from standard input. A singleton has no
+    KEY, and the KEY of a daemon is the name of its node or worker. A stream prints one line for each value.
     """
     from quorate.app.admin.arguments import parse_arguments
     from quorate.app.admin.connection import listed
@@ -50,7 +50,7 @@ def call(
         problem = f"unknown method {readable(rest[0])!r}" if rest else "KEY or METHOD is missing"
         raise InvalidArgument(f"{problem}; the methods of {component} are {listed(definition.methods)}")
     method = definition.methods[readable(rest[0])]
-    destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:])
+    destination, arguments = _parse_destination(definition, key), parse_arguments(method, rest[1:], read_json)
 
     def show(result: Any) -> None:
         value = to_json(method.encode(result))
