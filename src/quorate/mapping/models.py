@@ -156,8 +156,14 @@ def dump_bare(value: Any, omit: Omit = lambda record, name: False) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def has_two_dumps(cls: Any) -> bool:
-    """Return whether :func:`dump` and :func:`dump_bare` may differ for a class."""
-    return _serializer(cls) is not _adapter(cls).serializer
+    """Return whether :func:`dump` may run a serializer of a class that :func:`dump_bare` skips."""
+    return _serializer(cls) is not _adapter(cls).serializer and _has_serializers(_adapter(cls).core_schema)
+
+
+def _has_serializers(node: Any) -> bool:
+    if type(node) is dict:
+        return "serialization" in node or node.get("type") == "json" or _has_serializers(list(node.values()))
+    return type(node) in (list, tuple) and any(map(_has_serializers, node))
 
 
 def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
