@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import threading
 import tracemalloc
+import types
 
 from app.support.apps.http_app import allow_all, ran
 from app.support.event_loop import in_event_loop
@@ -133,6 +135,13 @@ async def test_large_bodies_wait_within_a_bound_and_hold_up_no_small_one(monkeyp
         assert (await web.post("/Cart/a/weigh", json={})).status_code == 200
         may_read.set()
         assert sorted(response.status_code for response in await asyncio.gather(*large)) == [200, 200, 429]
+
+
+@in_event_loop
+async def test_large_body_that_has_waited_for_the_timeout_is_not_read(monkeypatch):
+    monkeypatch.setattr(parsing, "time", types.SimpleNamespace(monotonic=itertools.count(step=61).__next__))
+    async with refusing_shop() as web:
+        assert problem(await web.post("/Cart/a/weigh", json={"anything": 5000 * "a"})) == (429, "Overloaded")
 
 
 @in_event_loop

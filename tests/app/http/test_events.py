@@ -92,6 +92,7 @@ async def test_output_that_a_restart_has_dropped_is_gone():
         assert [data["sku"] for _, _, data in kept] == ["again", "end"]
         gone = await web.get(path, headers={"Last-Event-ID": "0"})
         assert problem(gone) == (410, "Compacted")
+        assert gone.headers["Cache-Control"] == "no-store"  # a cache may keep a 410, and a new reader has the same URL
         assert parse_events((await web.get(path, params={"after": gone.json()["after"]})).text) == kept
 
 

@@ -58,7 +58,7 @@ def router(
         if type(bound) is not int or bound < 1:
             raise ConfigError(f"invalid {name}={bound!r}: expected a whole number of at least 1")
     seconds, streams = to_seconds(timeout, "timeout"), RequestCounter(max_streams, "streams")
-    routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes)
+    routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes, seconds)
     for operation in find_operations(app, expose):
         parser = RequestParser(operation, schemas, limits)
         endpoint = RouteHandler(operation, parser, authorize, seconds, streams)

@@ -59,30 +59,24 @@ class RouteHandler:
         self._encode = json_encoder(operation.result, self._extensions.codec)
         self._answer: Callable[[ParsedRequest, Allow], Awaitable[Response]] = getattr(self, f"_{operation.action}")
 
-    async def serve(self, request: Request) -> Response:
-        """Answer a request."""
+    async def serve(self, request: Request, response: Response) -> Response:
+        """Answer a request. ``response`` has the headers and cookies that the host's dependencies have set."""
+        parsed = allow = None
         try:
             parsed = await self._parser.parse(request)
-        except Exception as error:
-            return self._refuse(error)
-        try:
             allow = await self._ask(request, parsed.call)
+            with headers(**allow.headers) if allow.headers else contextlib.nullcontext():
+                answer = await self._answer(parsed, allow)
+        except ClientDisconnect:
+            answer = Response(status_code=499)  # only for the host's log, as in nginx
         except Exception as error:
-            if _has_handler(request, error):
-                raise
-            return self._refuse(self._problem_of_authorize(error))
-        try:
-            if not allow.headers:
-                return await self._answer(parsed, allow)
-            with headers(**allow.headers):
-                return await self._answer(parsed, allow)
-        except Exception as error:
-            return self._refuse(error)
-
-    def _refuse(self, error: Exception) -> Response:
-        if isinstance(error, ClientDisconnect):
-            return Response(status_code=499)  # only for the host's log, as in nginx
-        return problem_of(error, self._extensions).response(self._extensions)
+            if parsed is not None and allow is None and not isinstance(error, HttpProblem):  # from authorize
+                if _has_handler(request, error):
+                    raise
+                error = self._problem_of_authorize(error)
+            answer = problem_of(error, self._extensions).response(self._extensions)
+        answer.raw_headers += response.raw_headers
+        return answer
 
     # Authorization
 
@@ -106,7 +100,7 @@ class RouteHandler:
 
     def _problem_of_authorize(self, error: Exception) -> Exception:
         """Return the problem for an error of ``authorize``, which says nothing about the call that was asked for."""
-        if isinstance(error, HttpProblem) or self._extensions.exceptions.declared_class(error) is not None:
+        if self._extensions.exceptions.declared_class(error) is not None:
             return error
         if isinstance(error, (NotHappened, Indeterminate)):
             return HttpProblem("Overloaded" if isinstance(error, Overloaded) else "NotHappened")
@@ -137,10 +131,9 @@ class RouteHandler:
         async def events() -> AsyncGenerator[bytes, None]:
             yield b""
             values = getattr(reference, self._operation.name)(*parsed.call.arguments.values())
-            with headers(**allow.headers or {}):
-                async with contextlib.aclosing(values):
-                    async for value in values:
-                        yield format_event(self._encode(value))
+            async with contextlib.aclosing(values):
+                async for value in values:
+                    yield format_event(self._encode(value))
             yield format_event(b"null", name="end")  # without it, a browser would start the stream again
 
         return EventStream(events(), self._streams, self._extensions)
@@ -148,16 +141,19 @@ class RouteHandler:
     # Workflows
 
     async def _start(self, parsed: ParsedRequest, allow: Allow) -> Response:
-        options = {"group": allow.group, "priority": allow.priority}
-        run, given = self._target(parsed), {name: value for name, value in options.items() if value is not None}
+        run = self._target(parsed)
         try:
-            starting = run.start(parsed.call.arguments["input"], **given)
+            starting = run.start(parsed.call.arguments["input"], group=allow.group, priority=allow.priority)
         except InvalidArgument as error:
             raise RuntimeError("authorize has returned an invalid group or priority") from error
         try:
             await _store(starting)
-        except InvalidArgument:  # the input is valid; the text would tell how the first one differs
-            raise HttpProblem("AnotherInput", "use a new id for a new run") from None
+        except InvalidArgument as error:
+            try:
+                await run.status()
+            except NoSuchRun:
+                raise error from None
+            raise HttpProblem("AnotherInput", "use a new id for a new run") from None  # its text describes that input
         return Response(status_code=202)
 
     async def _signal(self, parsed: ParsedRequest, allow: Allow) -> Response:
@@ -195,14 +191,13 @@ class RouteHandler:
         run = self._target(parsed)
 
         async def events() -> AsyncGenerator[bytes, None]:
-            with headers(**allow.headers or {}):
-                if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
-                    yield b""
-                async for number, item in run.events(self._operation.member, after=parsed.after):
-                    if isinstance(item, Retried):
-                        yield format_event(msgspec.json.encode(item), name="retried", number=number)
-                    else:
-                        yield format_event(self._encode(item), number=number)
+            if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
+                yield b""
+            async for number, item in run.events(self._operation.member, after=parsed.after):
+                if isinstance(item, Retried):
+                    yield format_event(msgspec.json.encode(item), name="retried", number=number)
+                else:
+                    yield format_event(self._encode(item), number=number)
 
         return EventStream(events(), self._streams, self._extensions)
 
@@ -210,9 +205,7 @@ class RouteHandler:
 def _has_handler(request: Request, error: Exception) -> bool:
     """Return whether the host answers an error itself, as it does for ``HTTPException``."""
     handlers = getattr(request.app, "exception_handlers", ())
-    return not isinstance(error, HttpProblem) and any(
-        cls in handlers for cls in type(error).__mro__ if cls is not Exception
-    )
+    return any(cls in handlers for cls in type(error).__mro__ if cls is not Exception)
 
 
 def _scoped(parsed: ParsedRequest, allow: Allow) -> str | None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Coroutine, Iterator
-from typing import Any, Final, TypeVar, final
+import contextvars
+from collections.abc import AsyncGenerator, Awaitable, Iterator
+from typing import Final, TypeVar, final
 
 from fastapi import Response
 from starlette.requests import ClientDisconnect
@@ -48,14 +49,14 @@ class RequestCounter:
             self._free += 1
 
 
-async def until_disconnect(receive: Receive, work: Coroutine[Any, Any, T]) -> T:
+async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
     """Return the result of some work. If the client disconnects first, cancel it and raise ClientDisconnect."""
 
     async def listen() -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    working, listening = asyncio.create_task(work), asyncio.create_task(listen())
+    working, listening = asyncio.ensure_future(work), asyncio.create_task(listen())
     try:
         await asyncio.wait([working, listening], return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -89,6 +90,7 @@ class EventStream(Response):
         self._events = events
         self._streams = streams
         self._extensions = extensions
+        self._context = contextvars.copy_context()  # has the headers of the call
         self._has_started = False
         self._writing = asyncio.Lock()
 
@@ -97,13 +99,14 @@ class EventStream(Response):
         other: Response | None = None
         try:
             with self._streams.hold():
-                await until_disconnect(receive, self._forward(send))
+                await until_disconnect(receive, self._context.run(asyncio.create_task, self._forward(send)))
             other = None if self._has_started else Response(status_code=204)
         except ClientDisconnect:
             other = None if self._has_started else Response(status_code=499)
         except HttpProblem as problem:
             other = problem.response(self._extensions)
         if other is not None:
+            other.raw_headers += [header for header in self.raw_headers if header[0] != b"content-type"]
             await other(scope, receive, send)
         if self.background is not None:
             await self.background()

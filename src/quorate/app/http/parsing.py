@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 from fastapi import Request
@@ -28,7 +31,6 @@ from quorate.errors import InvalidArgument
 
 __all__ = ["IDEMPOTENCY_KEY", "WAIT_SECONDS_MAX", "BodyLimits", "ParsedRequest", "RequestParser", "is_text"]
 
-T = TypeVar("T")
 Fields: TypeAlias = dict[str, list[str]]
 """The headers or the query of a request. A name may be repeated."""
 
@@ -45,6 +47,9 @@ _HEADERS: Final = {
     name.lower().encode(): name for name in ("Content-Length", "Content-Type", "Idempotency-Key", "Last-Event-ID")
 }
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
+_LEAVES: Final = frozenset({str, int, bool, float, Decimal, type(None)})
+
+_log = logging.getLogger("quorate.app")
 
 
 class ParsedRequest(NamedTuple):
@@ -67,15 +72,28 @@ def is_text(annotation: Any, schemas: Schemas) -> bool:
 class BodyLimits:
     """The bounds on the bodies of one router.
 
-    Reading takes time and memory for each value: seconds for a megabyte of small ones. So long bodies are read in a
-    thread, one at a time, and the event loop goes on serving other requests.
+    Reading takes time and memory for each value, up to a second for a megabyte of small ones. So long bodies are read
+    in a thread, one at a time, and the event loop goes on serving other requests.
     """
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, timeout: float) -> None:
         self.size: Final = size
         self.values: Final = max(size // 16, 65_536)
-        self.thread: Final = ThreadPoolExecutor(1, "quorate-http")
-        self.waiting: Final = RequestCounter(WAITING_BODIES_MAX, "large requests")
+        self._timeout = timeout
+        self._thread = ThreadPoolExecutor(1, "quorate-http")
+        self._waiting = RequestCounter(WAITING_BODIES_MAX, "large requests")
+
+    async def read_in_turn(self, read: Callable[[bytes], dict[str, Any]], source: bytes) -> dict[str, Any]:
+        """Run ``read`` in the thread. Raises HttpProblem if too many requests wait, or this one has waited too long."""
+        deadline = time.monotonic() + self._timeout
+
+        def take_turn() -> dict[str, Any]:
+            if time.monotonic() > deadline:
+                raise HttpProblem("Overloaded", "too many large requests are open: try again later")
+            return read(source)
+
+        with self._waiting.hold():
+            return await asyncio.get_running_loop().run_in_executor(self._thread, take_turn)
 
 
 @final
@@ -98,11 +116,9 @@ class RequestParser:
             if header in _HEADERS:
                 headers.setdefault(_HEADERS[header], []).append(text.decode("latin-1"))
         key = self._key(request, query) if self._key_name else None
-        if request.method == "GET":
-            arguments = await self._read(self._arguments_in, query, len(request.scope["query_string"]))
-        else:
-            body = await self._body(request, headers)
-            arguments = await self._read(self._arguments_of, body, len(body))
+        source = request.scope["query_string"] if request.method == "GET" else await self._body(request, headers)
+        read = self._arguments_in if request.method == "GET" else self._arguments_of
+        arguments = read(source) if len(source) <= INLINE_BYTES_MAX else await self._limits.read_in_turn(read, source)
         call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
         wait, after = 0, None
         if operation.action == "result":
@@ -125,11 +141,14 @@ class RequestParser:
         key: Any = text if other is None else other
         try:
             if definition.key_type is not str:
+                if len(key) > INLINE_BYTES_MAX:
+                    raise invalid(name, f"the key has {len(key):,} characters: use a shorter one")
                 value = _from_text(key, self._is_key_text, name)
                 key = read_value(value, definition.key_type, self._operation.codec, name=name)
+                _check_numbers(key, name)
             size = len(definition.encode_key(key))
         except InvalidArgument as error:
-            raise invalid(name, str(error)) from None
+            raise _refusal(name, error) from None
         if name == "id" and not 0 < size <= ID_BYTES_MAX:
             raise invalid(name, f"invalid id of {size} bytes: use 1 to {ID_BYTES_MAX}")
         return key
@@ -149,13 +168,8 @@ class RequestParser:
                 chunks.append(chunk)
         if size > self._limits.size:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.size:,} bytes")
-        return b"".join(chunks)
-
-    async def _read(self, read: Callable[[T], dict[str, Any]], source: T, size: int) -> dict[str, Any]:
-        if size <= INLINE_BYTES_MAX:
-            return read(source)
-        with self._limits.waiting.hold():
-            return await asyncio.get_running_loop().run_in_executor(self._limits.thread, read, source)
+        request._body = b"".join(chunks)  # as request.body() does, so that authorize can read it again
+        return request._body
 
     def _arguments_of(self, body: bytes) -> dict[str, Any]:
         if len(body) > self._limits.values and _count_values(body) > self._limits.values:
@@ -165,8 +179,9 @@ class RequestParser:
             return self._convert({name: _parse(body or b"null", name)})
         return self._convert(_parse(body, "") if body else {})
 
-    def _arguments_in(self, query: Fields) -> dict[str, Any]:
+    def _arguments_in(self, query_string: bytes) -> dict[str, Any]:
         """Return the arguments in a query. Its other parameters may be meant for the host."""
+        query = _parse_query(query_string)
         texts = {name: text for name in self._is_text if (text := _single(query.get(name, ()), name)) is not None}
         return self._convert({name: _from_text(text, self._is_text[name], name) for name, text in texts.items()})
 
@@ -174,20 +189,19 @@ class RequestParser:
         try:
             arguments = dict(zip(self._is_text, read_arguments(self._operation, values), strict=True))
         except InvalidField as error:
-            raise invalid(error.field, str(error)) from None
+            raise _refusal(error.field, error) from None
         for name in values:
             _check_numbers(arguments[name], name)
         return arguments
 
     def _idempotency_key(self, headers: Fields) -> str | None:
-        name, action = "Idempotency-Key", self._operation.action
-        text = _single(headers.get(name, ()), name)
-        if text is None or not (
-            self._operation.takes_idempotency_key or action in ("call", "cast")
-        ):  # safe to repeat anyway
+        name, operation = "Idempotency-Key", self._operation
+        if (text := _single(headers.get(name, ()), name)) is None:
             return None
-        if not self._operation.takes_idempotency_key:
-            raise invalid(name, f"{self._operation.name} is not idempotent, so a repeated request would run it again")
+        if not operation.takes_idempotency_key:
+            if operation.action in ("call", "cast"):
+                raise invalid(name, f"{operation.name} is not idempotent, so a repeated request would run it again")
+            return None  # safe to repeat anyway
         if (match := IDEMPOTENCY_KEY.fullmatch(text)) is None:
             raise invalid(name, f"invalid {name}: expected 1 to 255 printable ASCII characters")
         return match[2] or re.sub(r"\\(.)", r"\1", match[1])
@@ -239,30 +253,41 @@ def _parse(text: bytes, field: str) -> Any:
     return value
 
 
+def _refusal(field: str, error: BaseException) -> HttpProblem:
+    """Return the problem for a value that its type refuses. The text of a bug in a validator is only for the log."""
+    link: BaseException | None = error
+    while link is not None:
+        if type(link) is ValueError and not isinstance(link.__cause__, ValueError | None):  # the codec has wrapped it
+            _log.warning("a validator or converter has failed in an HTTP request", exc_info=link.__cause__)
+            return invalid(field, f"{field}: the value is invalid")
+        link = link.__context__
+    return invalid(field, str(error))
+
+
 def _check_numbers(argument: Any, field: str) -> None:
     """Refuse NaN and the like, however it was written: pydantic and ``Decimal`` also take it from text."""
-    for part in () if type(argument) in (str, int) else _parts(argument):
+    for part in _parts(argument):
         if isinstance(part, float) and not math.isfinite(part):
             raise invalid(field, f"{field}: {part} is not allowed: expected a finite number")
         if isinstance(part, Decimal) and not (part.is_finite() and abs(part.adjusted()) <= EXPONENT_MAX):
             raise invalid(field, f"{field}: expected a finite number with an exponent of at most {EXPONENT_MAX}")
 
 
-def _parts(value: Any) -> Iterator[Any]:
-    """Yield a value and all that it contains, except for text and integers."""
-    pending = [value]
-    while pending:
-        if type(part := pending.pop()) in (str, int):
+def _parts(value: Any) -> list[Any]:
+    """Return a value and all that it contains."""
+    parts = [value]
+    for part in parts:
+        if type(part) in _LEAVES:
             continue
-        yield part
         if isinstance(part, dict):
-            pending += [*part, *part.values()]
-        elif isinstance(part, (list, tuple, set, frozenset)):
-            pending += part
+            parts += [*part, *part.values()]
+        elif isinstance(part, (list, tuple, set, frozenset, deque)):
+            parts += part
         elif hasattr(part, "__pydantic_extra__"):  # a model
-            pending += [*vars(part).values(), *(part.__pydantic_extra__ or {}).values()]
+            parts += [*vars(part).values(), *(part.__pydantic_extra__ or {}).values()]
         elif is_record(type(part)):
-            pending += [getattr(part, one.name, None) for one in fields_of(type(part))]
+            parts += [getattr(part, one.name, None) for one in fields_of(type(part))]
+    return parts
 
 
 def _outside_strings(text: bytes) -> bytes:

@@ -48,8 +48,9 @@ TYPES: Final = {
     "Indeterminate": (504, "The request may or may not have taken effect"),
 }
 """The status and the title of each type of problem that is not a declared error."""
-_SHOWN: Final = (NoSuchRun, RunEnded, Canceled, WaitTimeout, InvalidArgument)
-_HIDDEN: Final = (Overloaded, NotHappened, Indeterminate)
+_SHOWN: Final = (NoSuchRun, RunEnded, InvalidArgument)
+_HIDDEN: Final = (Canceled, WaitTimeout, Overloaded, NotHappened, Indeterminate)
+"""The first two have the reason of a run as their text, which may name other runs."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -95,7 +96,7 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
         problem = HttpProblem(name, exceptions.text_of(error), title=name, status=status, attributes=attributes)
         try:
             problem.encode(extensions)
-        except (TypeError, ValueError) as failure:
+        except (TypeError, ValueError, RecursionError) as failure:
             _log.warning("the attributes of %s cannot be sent as JSON: %s", name, failure)
             problem.members["attributes"] = {}
         return problem

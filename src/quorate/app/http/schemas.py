@@ -11,8 +11,8 @@ import itertools
 import json
 import re
 import weakref
-from collections.abc import Iterator
-from typing import Annotated, Any, Final, Literal, TypeAlias, final
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Final, Literal, TypeAlias, final, get_args
 
 import msgspec
 import pydantic
@@ -20,7 +20,7 @@ from pydantic_core import core_schema
 
 from quorate.app.application import App
 from quorate.app.http.results import adapter_for
-from quorate.app.values.annotations import class_of, name_of
+from quorate.app.values.annotations import class_of, is_record, members, name_of, parts
 from quorate.errors import ConfigError
 from quorate.mapping import models
 
@@ -53,6 +53,8 @@ class Schemas:
                 tops, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
                 schema, local = tops[0, mode], rest.get("$defs", {})
             else:
+                if mode == "serialization":
+                    _check_keys(annotation)
                 schema = msgspec.json.schema(annotation, schema_hook=lambda cls: self._of_custom(cls, mode))
                 local = schema.pop("$defs", {})
         except (TypeError, pydantic.PydanticUserError) as error:
@@ -103,6 +105,16 @@ class Schemas:
             return dict(schema)
 
         return Annotated[Any, pydantic.GetPydanticSchema(get_pydantic_json_schema=describe)]
+
+
+def _check_keys(annotation: Any) -> None:
+    """Raise TypeError for a dict that msgspec describes, but cannot write as JSON."""
+    for kinds, is_pydantic in parts(annotation):
+        for kind in () if is_pydantic else kinds:
+            if get_args(kind) and isinstance(cls := class_of(kind), type) and issubclass(cls, Mapping):
+                for key in map(class_of, members(get_args(kind)[0])):
+                    if key in (bool, tuple, frozenset, type(None)) or is_record(key):
+                        raise TypeError(f"{name_of(key)} cannot be a key in JSON; use text or numbers, or a list")
 
 
 def _references(part: Any) -> Iterator[str]:

@@ -47,10 +47,9 @@ class Allow:
     def __post_init__(self) -> None:
         if not (isinstance(self.principal, str) and self.principal):
             raise InvalidArgument(f"invalid principal {self.principal!r}: expected text that is not empty")
-        if not isinstance(self.group, str | None) or not isinstance(self.priority, int | None):
-            raise InvalidArgument(
-                f"invalid group={self.group!r} or priority={self.priority!r}: expected text and an int"
-            )
+        group, priority = self.group, self.priority
+        if not ((group is None or isinstance(group, str)) and (priority is None or isinstance(priority, int))):
+            raise InvalidArgument(f"invalid group={group!r} or priority={priority!r}: expected text and an int")
         if self.headers:
             with context.headers(**self.headers):  # a mistake is the server's, so it must not look like a bad request
                 pass
