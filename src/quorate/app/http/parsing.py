@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 from fastapi import Request
-from starlette.types import Receive
+from starlette.types import Receive, Scope
 
 from quorate.app.http.events import RequestCounter
 from quorate.app.http.operations import Operation
@@ -110,14 +110,17 @@ class RequestParser:
 
     async def parse(self, request: Request) -> ParsedRequest:
         """Read a request. Raises HttpProblem."""
-        operation, query = self._operation, _parse_query(request.scope["query_string"])
+        operation, scope = self._operation, request.scope
+        query = _parse_query(scope["query_string"]) if scope["query_string"] else {}
         headers: Fields = {}
-        for header, text in request.scope["headers"]:
+        for header, text in scope["headers"]:
             if header in _HEADERS:
                 headers.setdefault(_HEADERS[header], []).append(text.decode("latin-1"))
-        key = self._key(request, query) if self._key_name else None
-        source = request.scope["query_string"] if request.method == "GET" else await self._body(request, headers)
-        read = self._arguments_in if request.method == "GET" else self._arguments_of
+        key = self._key(scope, query) if self._key_name else None
+        if scope["method"] == "GET":
+            read, source = self._arguments_in, scope["query_string"]
+        else:
+            read, source = self._arguments_of, await self._body(request, headers)
         arguments = read(source) if len(source) <= INLINE_BYTES_MAX else await self._limits.read_in_turn(read, source)
         call = HttpCall(operation.definition.name, key, operation.name, MappingProxyType(arguments))
         wait, after = 0, None
@@ -128,13 +131,13 @@ class RequestParser:
             after = _number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
         return ParsedRequest(call, request.receive, self._idempotency_key(headers), wait, after)
 
-    def _key(self, request: Request, query: Fields) -> Any:
+    def _key(self, scope: Scope, query: Fields) -> Any:
         name, definition = self._key_name, self._operation.definition
-        text: str | None = request.path_params[name]
-        other, raw_path = _single(query.get("key", ()), "key"), request.scope.get("raw_path") or b""
+        text, other = scope["path_params"][name], _single(query.get("key", ()), "key")
+        raw_path = scope.get("raw_path") or b""
         # The server has decoded the path before routing, so an encoded slash has already split the key.
         is_garbled = b"%" in raw_path and (b"%2f" in raw_path.lower() or not _is_utf8(unquote_to_bytes(raw_path)))
-        if is_garbled or not (text and text.strip(".")):
+        if is_garbled or not text.strip("."):
             raise invalid(name, "a path cannot carry this key: write - in its place, and pass it in UTF-8 as ?key=")
         if (text == "-") is (other is None):
             raise invalid(name, "give the key once: either in the path, or as ?key= with - in the path")
@@ -171,7 +174,7 @@ class RequestParser:
         request._body = b"".join(chunks)  # as request.body() does, so that authorize can read it again
         return request._body
 
-    def _arguments_of(self, body: bytes) -> dict[str, Any]:
+    def _arguments_of(self, body: bytes, /) -> dict[str, Any]:
         if len(body) > self._limits.values and _count_values(body) > self._limits.values:
             raise HttpProblem("TooLarge", f"a body may have at most {self._limits.values:,} values")
         if self._operation.takes_value:
@@ -179,11 +182,11 @@ class RequestParser:
             return self._convert({name: _parse(body or b"null", name)})
         return self._convert(_parse(body, "") if body else {})
 
-    def _arguments_in(self, query_string: bytes) -> dict[str, Any]:
+    def _arguments_in(self, text: bytes, /) -> dict[str, Any]:
         """Return the arguments in a query. Its other parameters may be meant for the host."""
-        query = _parse_query(query_string)
-        texts = {name: text for name in self._is_text if (text := _single(query.get(name, ()), name)) is not None}
-        return self._convert({name: _from_text(text, self._is_text[name], name) for name, text in texts.items()})
+        query = _parse_query(text)
+        texts = {name: one for name in self._is_text if (one := _single(query.get(name, ()), name)) is not None}
+        return self._convert({name: _from_text(one, self._is_text[name], name) for name, one in texts.items()})
 
     def _convert(self, values: Any) -> dict[str, Any]:
         try:
@@ -210,7 +213,7 @@ class RequestParser:
 def _parse_query(text: bytes) -> Fields:
     query: Fields = {}
     try:
-        pairs = parse_qsl(text.decode(), True, errors="strict", max_num_fields=QUERY_FIELDS_MAX) if text else ()
+        pairs = parse_qsl(text.decode(), True, errors="strict", max_num_fields=QUERY_FIELDS_MAX)
     except ValueError:
         raise invalid("", f"invalid query: expected at most {QUERY_FIELDS_MAX} parameters in UTF-8") from None
     for name, value in pairs:
