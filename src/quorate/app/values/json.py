@@ -24,10 +24,10 @@ import math
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Final, Protocol, TypeAlias, final
+from typing import Annotated, Any, Final, Protocol, TypeAlias, final, get_args
 
 import msgspec
 
@@ -208,12 +208,11 @@ def parse_word(word: bytes) -> Any:
 def read_arguments(method: Callee, values: Any, *, is_shell: bool = False) -> tuple[Any, ...]:
     """Convert a parsed JSON object to all arguments of a method, in order. Raises InvalidField; see ``read_value``."""
     names = [parameter.name for parameter in method.parameters]
-    known = f"the parameters are: {', '.join(names) or 'none'}"
     if not isinstance(values, dict):
-        raise _invalid("", f"{method.shown}: expected a JSON object of arguments; {known}")
+        raise _invalid("", f"{method.shown}: expected a JSON object of arguments; {_known(names)}")
     for name in values:
         if name not in names:
-            raise _invalid(name, f"{method.shown}: unexpected argument {name!r}; {known}")
+            raise _invalid(name, f"{method.shown}: unexpected argument {name!r}; {_known(names)}")
     for parameter in method.parameters:
         if parameter.name not in values and parameter.default is NO_DEFAULT:
             raise _invalid(parameter.name, f"{method.shown}: the argument {parameter.name!r} is missing")
@@ -228,6 +227,10 @@ def read_arguments(method: Callee, values: Any, *, is_shell: bool = False) -> tu
         raise _invalid(error.field, f"{method.shown}: {error}") from None
 
 
+def _known(names: list[str]) -> str:
+    return f"the parameters are: {', '.join(names) or 'none'}"
+
+
 def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_shell: bool = False) -> Any:
     """Convert a result of :func:`parse_json` to a type. Raises InvalidField, whose ``field`` begins with ``name``.
 
@@ -239,6 +242,11 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
     if _is_plain(value, annotation):
         return value
     try:
+        if _literal_check(annotation)(value):
+            return codec.decode(_encode_literal(value), annotation)
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
+        pass  # the reader finds the field, and also takes an annotation that cannot be hashed
+    try:
         return _Reader(annotation, codec, name, is_shell).read(value)
     except RecursionError:
         raise _invalid(name, f"{name or 'the value'} is nested too deeply") from None
@@ -249,6 +257,44 @@ def _is_plain(value: Any, annotation: Any) -> bool:
     return type(value) is annotation and (
         (annotation is str and value.isascii()) or (annotation is int and value.bit_length() < 64)
     )
+
+
+_encode_literal: Final = msgspec.msgpack.Encoder(enc_hook=float).encode
+
+
+@functools.lru_cache(maxsize=1024)
+def _literal_check(annotation: Any) -> Callable[[Any], bool]:
+    """Return a test for values that need no reader: they have no tag, Base64, unknown field or digits to keep."""
+    kinds = [kind for kind in members(annotation) if kind is not type(None)]
+    kind = kinds[0] if len(kinds) == 1 else Any
+    cls, arguments = class_of(kind), get_args(kind)
+    takes_text = not _is_only(_with_roots(kinds), (bytes, bytearray))
+    is_root = getattr(kind, "__pydantic_root_model__", False)
+    checks: dict[Any, Callable[[Any], bool]] = {}  # filled late, because a type may contain itself
+
+    def check_field(name: str) -> Callable[[Any], bool]:
+        fields = _declared_fields(kind) if isinstance(kind, type) and not is_root else {}
+        return checks.setdefault(name, _literal_check(fields[name])) if name in fields else lambda _: False
+
+    def check(value: Any) -> bool:
+        if type(value) is str:
+            return takes_text
+        if type(value) is Number:
+            return kind is float and value.is_in_range
+        if type(value) is list:
+            return cls in (list, set) and len(arguments) == 1 and all(map(_literal_check(arguments[0]), value))
+        if type(value) is not dict:
+            return True
+        if not _TAGS.isdisjoint(value):
+            return False
+        if cls is dict and arguments[:1] == (str,):
+            return all(map(_literal_check(arguments[1]), value.values()))
+        for name, item in value.items():  # noqa: SIM110 - twice as fast as all()
+            if not (checks.get(name) or check_field(name))(item):
+                return False
+        return True
+
+    return check
 
 
 @functools.lru_cache(maxsize=1024)
