@@ -36,5 +36,8 @@ def end_from_outside(session: Any) -> None:
         from quorate.backends.etcd.wire import message
 
         session._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session.id)).wait(20)
+    elif "postgres" in module:
+        end = "CALL {schema}.quorate_kv_end($1, $2, $3, NULL, NULL)"
+        session._thread.ask(session._channel.fetch, end, lambda: (session.id,)).wait(20)
     else:
         session._agents.ask("PUT", f"/v1/session/destroy/{session._lease.name}").wait(20)

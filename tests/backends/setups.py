@@ -9,17 +9,23 @@ import base64
 import contextlib
 import itertools
 import json
+import os
 import socket
 import time
 import urllib.request
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
+import quorate
 from backends.servers import CONSUL, ETCD, Cluster, Member, Unavailable
+from quorate.errors import Unsupported
+from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture.proxy import Network
 
-SERVICES = ("zookeeper-3.8", ETCD, CONSUL)
+POSTGRES = "postgres"
+SERVICES = ("zookeeper-3.8", ETCD, CONSUL, POSTGRES)
 SETUPS = ("plain", "proxy", "prefix-user", "proxy-user", "read-only", "foreign-keys")
 SETTINGS = {
     "consul-1.8": {"session_ttl_min": "1s"},
@@ -40,6 +46,17 @@ def cluster_of(name, members=1, **options):
         return Cluster(name, members, **options)
     except Unavailable as trouble:
         pytest.skip(str(trouble))
+
+
+def installed(kind, *arguments, **options):
+    """Return a server that is not started yet, or skip the test."""
+    pytest.importorskip("asyncpg")
+    if not Path(os.environ.get("QUORATE_SERVERS") or ".").exists():
+        pytest.skip("PostgreSQL is hidden with the other servers, because the directory QUORATE_SERVERS does not exist")
+    try:
+        return kind(*arguments, **options)
+    except Unsupported as reason:
+        pytest.skip(str(reason))
 
 
 def encoded(text):
@@ -81,7 +98,10 @@ def put_directly(cluster, key, value="theirs"):
 
 def delete_directly(cluster, directory):
     """Delete all keys below a directory, as an operator does."""
-    if cluster.name.startswith("etcd"):
+    if isinstance(cluster, PostgresServer):
+        schema = directory.partition("/")[0].replace("-", "_")
+        cluster.sql(f"DELETE FROM {schema}.quorate_kv_rows WHERE key LIKE '{directory}/%'")
+    elif cluster.name.startswith("etcd"):
         ask(cluster, "/v3/kv/deleterange", {"key": encoded(f"{directory}/"), "range_end": encoded(f"{directory}0")})
     elif cluster.name.startswith("consul"):
         ask(cluster, f"/v1/kv/{directory}/?recurse", method="DELETE")
@@ -95,7 +115,7 @@ class Deployment:
     """A namespace in a set-up. ``url`` is for the client under test, and ``writer_url`` for one that may write."""
 
     setup: str
-    cluster: Cluster
+    cluster: Cluster | PostgresServer
     prefix: str
     url: str
     writer_url: str
@@ -148,6 +168,8 @@ class Deployments(contextlib.ExitStack):
     def new(self, name, setup):
         """Return a new namespace in one of the SETUPS."""
         prefix = f"test-{next(_numbers)}"
+        if name == POSTGRES:
+            return self._new_schema(setup, prefix)
         if setup in ("prefix-user", "proxy-user", "read-only"):
             cluster = self.secured(name)
             writer, reader = _limited_urls(cluster, prefix)
@@ -164,6 +186,32 @@ class Deployments(contextlib.ExitStack):
         elif setup == "foreign-keys":
             _add_foreign_keys(cluster, prefix)
         return Deployment(setup, cluster, prefix, url, direct)
+
+    def _new_schema(self, setup, prefix):
+        """In PostgreSQL the proxy is PgBouncer, rights are those of a schema, and other programs have tables in it."""
+        if POSTGRES not in self._clusters:
+            self._clusters[POSTGRES] = self.enter_context(installed(PostgresServer, {"fsync": "off"}))
+        server, schema = self._clusters[POSTGRES], prefix.replace("-", "_")
+        url = writer = f"{server.store_url(schema)}&namespace={prefix}"
+        if setup == "foreign-keys":
+            server.sql(f"CREATE SCHEMA {schema}", f"CREATE TABLE {schema}.sessions (key text)")
+        elif setup not in ("plain", "proxy"):
+            server.sql(
+                *(f"CREATE ROLE {schema}{role} LOGIN PASSWORD '{server.password}'" for role in ("", "_reader")),
+                f"CREATE SCHEMA {schema}; GRANT USAGE, CREATE ON SCHEMA {schema} TO {schema}",
+                f"GRANT USAGE ON SCHEMA {schema} TO {schema}_reader",
+                f"ALTER DEFAULT PRIVILEGES FOR ROLE {schema} GRANT SELECT ON TABLES TO {schema}_reader",
+            )
+            url = writer = url.replace("//postgres:", f"//{schema}:")
+        if setup == "read-only":
+            with quorate.connect(writer) as first:
+                first.wait_ready(PATIENCE)  # creates the tables
+            url = url.replace(f"//{schema}:", f"//{schema}_reader:")
+        if setup.startswith("proxy"):
+            if server not in self._fronts:
+                self._fronts[server] = self.enter_context(installed(PgBouncer, server))
+            url = self._fronts[server].route(url)
+        return Deployment(setup, server, prefix, url, writer)
 
 
 def _new_etcd_proxy(cluster):

@@ -8,7 +8,7 @@ import pytest
 
 import quorate
 from backends.servers import CONSUL, ETCD
-from backends.setups import PATIENCE, SERVICES, SETUPS, cluster_of, delete_directly
+from backends.setups import PATIENCE, POSTGRES, SERVICES, SETUPS, cluster_of, delete_directly
 from quorate.backends.client_session import ServiceSession
 from quorate.client.flow import run
 from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, LockLost, NotHappened, Rejected
@@ -209,6 +209,7 @@ def test_delete_range_beyond_one_transaction(service_url):
         pytest.param("zookeeper-3.8", 20_000, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
         (ETCD, 20_000),
         (CONSUL, 20_000),
+        (POSTGRES, 20_000),
     ],
 )
 def test_many_keys(deployments, service, count):

@@ -1,29 +1,16 @@
 """Real PostgreSQL servers. Without one, the tests of this folder are skipped with the reason."""
 
 import functools
-import os
-from pathlib import Path
 
 import pytest
 
 from app.conftest import address, start_workers, url
+from backends.setups import installed
 from postgres.setups import SETUPS
-from quorate.errors import Unsupported
 from quorate.testing import PgBouncer, PostgresServer, ProcessCluster
 from quorate.testing.postgres import PostgresPair
 
 __all__ = ["address", "start_workers", "url"]
-
-
-def installed(kind, *arguments, **options):
-    """Return a server that is not started yet, or skip the test."""
-    pytest.importorskip("asyncpg")
-    if not Path(os.environ.get("QUORATE_SERVERS") or ".").exists():
-        pytest.skip("PostgreSQL is hidden with the other servers, because the directory QUORATE_SERVERS does not exist")
-    try:
-        return kind(*arguments, **options)
-    except Unsupported as reason:
-        pytest.skip(str(reason))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -42,7 +42,7 @@ async def asynchronous_standby(fixture):
 async def several_hosts(fixture):
     """A silent host and a standby come before the primary."""
     postgres, standby = fixture("postgres"), fixture("standby")
-    fixture("monkeypatch").setattr("quorate.app.stores.postgres.pool.NEXT_HOST_SECONDS", 0.05)
+    fixture("monkeypatch").setattr("quorate.postgres.pool.NEXT_HOST_SECONDS", 0.05)
     with silent_host() as silent:
         store = postgres.limited_url().replace("@", f"@{silent},127.0.0.1:{standby.port},")
         yield f"{store}&connect_timeout=600", lambda: asyncio.to_thread(postgres.restart)
@@ -51,7 +51,7 @@ async def several_hosts(fixture):
 @contextlib.asynccontextmanager
 async def silent_network(fixture):
     postgres = fixture("postgres")
-    fixture("monkeypatch").setattr("quorate.app.stores.postgres.pool.ANSWER_SECONDS", 0.2)
+    fixture("monkeypatch").setattr("quorate.postgres.pool.ANSWER_SECONDS", 0.2)
     async with Firewall(postgres, postgres.limited_url()) as firewall:
 
         async def forget():

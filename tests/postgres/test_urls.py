@@ -13,8 +13,8 @@ from quorate.testing import PostgresServer
 
 
 def fetch(url, query="SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"):
-    from quorate.app.stores.postgres.database import Database
-    from quorate.app.stores.postgres.url import parse_url
+    from quorate.postgres.database import Database
+    from quorate.postgres.url import parse_url
 
     async def main():
         with contextlib.closing(Database(parse_url(url))) as database:
@@ -91,8 +91,8 @@ def test_prisma_names_the_authority_sslcert(encrypting):
 
 
 def test_keepalives_reach_the_socket(postgres):
-    from quorate.app.stores.postgres.pool import Pool
-    from quorate.app.stores.postgres.url import parse_url
+    from quorate.postgres.pool import Pool
+    from quorate.postgres.url import parse_url
 
     async def main():
         connection = await Pool(parse_url(f"{postgres.url}?keepalives_idle=17")).acquire()

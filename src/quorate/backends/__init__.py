@@ -1,4 +1,4 @@
-"""Other services behind the same client: ZooKeeper, etcd and Consul.
+"""Other services behind the same client: PostgreSQL, ZooKeeper, etcd and Consul.
 
 The package of each service implements the small interface of `service.py`. The modules beside them are shared. From
 the top down:

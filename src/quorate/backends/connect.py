@@ -21,6 +21,13 @@ def backend_of(url: ServiceUrl) -> ServiceBackend:
 
 
 def _service_of(url: ServiceUrl) -> Service:
+    if url.database is not None:
+        try:
+            with lazy_import():
+                from quorate.backends.postgres.service import Postgres
+        except ImportError as error:
+            raise ConfigError("PostgreSQL needs the package asyncpg: pip install asyncpg") from error
+        return Postgres(url, url.database)
     if url.scheme == "zookeeper":
         try:
             with lazy_import():

@@ -146,10 +146,12 @@ class Mirror:
 
     # The feed of the service
 
-    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int, went_back: bool = False) -> None:
         with self._turn.taken():
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
-            if not self._revision:
+            if went_back:
+                self._since = revision
+            elif not self._revision:
                 self._begin(state, min(since, revision))
             elif self._floor is not None and self._has_gone_back(self._floor, state, revision):
                 self._since = revision = self._floor.revision
@@ -247,7 +249,7 @@ class Change(Reply[None]):
         self._known = False
         self.deleted: list[bytes] = []  # the keys that the change has deleted
 
-    def reset(self, rows: Sequence[KeyRow], revision: int, since: int) -> None:
+    def reset(self, rows: Sequence[KeyRow], revision: int, since: int, went_back: bool = False) -> None:
         if self._known or since > self._after:
             self.set(None)
         self._known = True

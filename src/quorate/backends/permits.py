@@ -65,6 +65,7 @@ class Permits:
         self._session = transactions.session
         self._layout = layout
         self._places: dict[int, _Place] = {}  # by acquisition
+        self._withholds_grants: Callable[[], bool] = getattr(self._session, "withholds_grants", lambda: False)
 
     # Commands. The session runs one at a time.
 
@@ -104,9 +105,12 @@ class Permits:
         if own is None:
             raise SessionLost("the session ended before its place in the queue was known")
         entries = entries_of((yield from self._clear_lost(rows)))
-        if any(entry.row.key == own.key for entry in entries[: holders_in(entries)]):
+        if not any(entry.row.key == own.key for entry in entries[: holders_in(entries)]):
+            refusal = _refusal(command, entries)
+        elif self._withholds_grants():
+            refusal = None if command.waits else _result(Status.WOULD_BLOCK)
+        else:
             return _result(Status.OK, own.create_revision, own.create_revision, granted=True)
-        refusal = _refusal(command, entries)
         if refusal is not None:
             yield from self._withdraw(command.acquisition)
             return refusal
@@ -197,6 +201,11 @@ class Permits:
             if at is None:
                 return (yield from self.state_of(acquisition, until))
             own, is_held = entries[at], at < holders_in(entries)
+            if is_held and self._withholds_grants():
+                if time.monotonic() >= deadline:
+                    return acquisition_of(own, place.name, held=False)
+                yield Pause(max(min(RESERVED_SECONDS, deadline - time.monotonic()), 0.0))
+                continue
             if is_held and own.capacity > 1 and at + 1 < len(entries):
                 # The next waiter watches this entry. Change the entry, because there may be room for that waiter too.
                 submit(commands.holder_value(own.value, session=1, acquisition=acquisition), WAKE_SECONDS)
@@ -212,7 +221,7 @@ class Permits:
             if key in deleted and at == 1 and own.capacity == 1:
                 # Only the holder was ahead of this entry, which now has the permit if it still exists.
                 (row,) = (yield from self._transactions.get([place.row.key], until, stamped=False)).rows
-                if row.exists:
+                if row.exists and not self._withholds_grants():
                     return acquisition_of(own, place.name, held=True)
 
     def _await_change(self, span: tuple[bytes, bytes], after: int, deadline: float) -> Flow[list[bytes]]:

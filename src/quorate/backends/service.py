@@ -1,4 +1,4 @@
-"""The interface that ZooKeeper, Consul and etcd implement.
+"""The interface that PostgreSQL, ZooKeeper, Consul and etcd implement.
 
 A service is a sorted map of rows with revisions. A :class:`Session` reads keys and ranges, commits guarded
 transactions, watches ranges, and ends. The rest of this package needs nothing else.
@@ -131,11 +131,12 @@ class Committed(NamedTuple):
 class Feed(Protocol):
     """Receives the state of a range and its changes in order, from one thread at a time. Its methods never block."""
 
-    def reset(self, rows: list[KeyRow], revision: int, since: int) -> None:
+    def reset(self, rows: list[KeyRow], revision: int, since: int, went_back: bool = False) -> None:
         """Receive all rows of the range at a revision: at the start, and whenever changes may have been missed.
 
         The range has not changed since the revision ``since``. This is the revision of its last change, including
-        deletions, or a later one.
+        deletions, or a later one. With ``went_back`` the service may have lost changes, so even a row with an old
+        revision may differ from the one that was known.
         """
 
     def changed(self, rows: list[KeyRow], revision: int) -> None:
@@ -153,6 +154,9 @@ class Session(Protocol):
 
     It may have a method ``soon(call)``, which calls back in the thread that receives its answers. Commands then run in
     that thread, which saves a thread switch. Otherwise they start in the background thread of the client.
+
+    It may also have a method ``withholds_grants()``. While that returns true, the service may have forgotten a holder,
+    so entries of permits wait even if they are the first.
     """
 
     @property

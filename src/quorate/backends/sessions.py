@@ -109,7 +109,8 @@ class Sessions:
     @property
     def default_ttl(self) -> float:
         """The time to live of the session for plain writes."""
-        return max(TTL_SECONDS, self._link.service.min_ttl)
+        service = self._link.service
+        return max(min(TTL_SECONDS, service.capabilities.ttl_range[1]), service.min_ttl)
 
     def pooled(self, ttl: float) -> ServiceSession:
         return self._from_pool(self._writers, ttl, Use.SHARED).activate()
@@ -144,8 +145,8 @@ class Sessions:
     def lasting_refusal(self, shared: ServiceSession) -> QuorateError | None:
         """Return why a shared session was refused, unless the next one may be accepted."""
         refusal = self.refusal(shared)
-        was_too_short = isinstance(refusal, LimitExceeded) and shared.ttl < self.default_ttl
-        return None if was_too_short or isinstance(refusal, SessionLost) else refusal
+        had_other_ttl = isinstance(refusal, LimitExceeded) and shared.ttl != self.default_ttl
+        return None if had_other_ttl or isinstance(refusal, SessionLost) else refusal
 
     def read(self, request: Callable[[Session], Reply[T]], timeout: float) -> Flow[T]:
         """Send a read request. Repeat it if it fails, in a new session if necessary, because reads have no effect."""

@@ -15,7 +15,7 @@ from typing import Final, final
 from quorate.backends.reply import Reply
 from quorate.backends.service import REFUSED, RETRY_SECONDS, Committed, Found, KeyRow, NoSpace, Session, Write
 from quorate.client.flow import Flow, Pause
-from quorate.errors import Indeterminate, NoQuorum, NotHappened, SessionLost
+from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, NotHappened, SessionLost
 
 __all__ = ["Transactions"]
 
@@ -163,7 +163,7 @@ class Transactions:
             mark = self._next_mark()
             try:
                 done: Committed = yield self._alive().commit([self._mark], [mark])
-            except REFUSED as error:
+            except (*REFUSED, LimitExceeded) as error:
                 raise Indeterminate(
                     f"the answer was lost, and the service refuses to check the outcome: {error}"
                 ) from error

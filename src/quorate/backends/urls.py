@@ -1,6 +1,7 @@
 """URLs of other services: ``zookeeper://user:password@h1:2181,h2:2181/prefix?timeout=5``.
 
-This file only parses and checks them. `client/urls.py` parses the URLs of Quorate clusters.
+This file only parses and checks them. `client/urls.py` parses the URLs of Quorate clusters, and `postgres/url.py` most
+of a PostgreSQL URL.
 """
 
 from __future__ import annotations
@@ -10,12 +11,16 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
-from urllib.parse import unquote
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote, urlencode
 
-from quorate.client.urls import VARIABLE, bare, parse_options, parse_switch, parse_timeout, redact
+from quorate.client.urls import VARIABLE, bare, is_postgres, parse_options, parse_switch, parse_timeout, redact
+from quorate.engine.imports import lazy_import
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX
+
+if TYPE_CHECKING:
+    from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["SERVICES", "TLS_OPTIONS", "ServiceUrl", "is_service_url", "parse_service_url"]
 
@@ -43,6 +48,8 @@ class ServiceUrl:
     user: str | None = field(default=None, repr=False)  # for Consul, it may be the token
     password: str | None = field(default=None, repr=False)
     options: Mapping[str, str] = field(default_factory=dict)
+    database: DatabaseUrl | None = None
+    """For PostgreSQL, which has its credentials and most of its options here."""
 
     @property
     def addresses(self) -> list[str]:
@@ -52,6 +59,8 @@ class ServiceUrl:
     @property
     def shown(self) -> str:
         """The URL without credentials, for messages."""
+        if self.database is not None:
+            return self.database.shown
         # With a password such as "12/ab", the URL is valid, and the password is read as a port and a prefix.
         return redact(f"{self.scheme}://{','.join(self.addresses)}/{self.namespace}".rstrip("/"))
 
@@ -86,7 +95,7 @@ def is_service_url(url: str | None, *, environ: Mapping[str, str] | None = None)
     (True, False)
     """
     text = (os.environ if environ is None else environ).get(VARIABLE, "") if url is None else url
-    return isinstance(text, str) and bare(text).partition(":")[0].lower() in SERVICES
+    return isinstance(text, str) and (bare(text).partition(":")[0].lower() in SERVICES or is_postgres(bare(text)))
 
 
 def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = None) -> ServiceUrl:
@@ -101,6 +110,8 @@ def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = No
     if url is None:
         url, source = (os.environ if environ is None else environ).get(VARIABLE, ""), VARIABLE
     text = bare(url)
+    if is_postgres(text):
+        return _parse_postgres(text, source)
     where = f"{source} {redact(text)!r}"
     try:
         return _parse(text, where)
@@ -112,6 +123,17 @@ def parse_service_url(url: str | None, *, environ: Mapping[str, str] | None = No
         f"{where} cannot be read; in a user, password or token write '/' as %2F and '?' as %3F, and in a prefix or an "
         "option write '@' as %40"
     )
+
+
+def _parse_postgres(text: str, source: str) -> ServiceUrl:
+    with lazy_import():
+        from quorate.postgres.url import parse_url
+
+    database = parse_url(text, f"{source} is invalid: expected")
+    where = f"{source} {database.shown!r}"
+    options = parse_options(urlencode(database.client_options), OPTIONS, where)
+    namespace = _namespace("postgresql", "", options.get("namespace", ""), where)
+    return ServiceUrl("postgresql", database.hosts, namespace, options=options, database=database)
 
 
 def _parse(text: str, where: str) -> ServiceUrl:
@@ -128,8 +150,6 @@ def _parse(text: str, where: str) -> ServiceUrl:
     addresses = _hosts(hosts, SERVICES[scheme], where, form)
     options = parse_options(query, (*OPTIONS, *OWN_OPTIONS[scheme]), where)
     namespace = _namespace(scheme, unquote(path, errors="replace"), options.get("namespace", ""), where)
-    if len(namespace.encode()) > KEY_BYTES_MAX // 2:
-        raise ConfigError(f"{where}: a prefix is part of each key, and has at most {KEY_BYTES_MAX // 2} bytes")
     return ServiceUrl(
         scheme, addresses, namespace, unquote(user) if at else None, unquote(password) if colon else None, options
     )
@@ -139,9 +159,11 @@ def _namespace(scheme: str, path: str, option: str, where: str) -> str:
     """Return the prefix of all keys. Only in etcd does "/billing/" differ from "billing/"."""
     if path.strip("/") and option:
         raise ConfigError(f"{where} gives the prefix twice, as a path and as an option; remove one")
+    name = option.removesuffix("/") if scheme == "etcd" and option else (option or path).strip("/")
+    if len(name.encode()) >= KEY_BYTES_MAX // 2:
+        raise ConfigError(f"{where}: a prefix is part of each key, and has at most {KEY_BYTES_MAX // 2} bytes")
     if scheme == "etcd" and option:
-        return option.removesuffix("/") + "/"
-    name = (option or path).strip("/")
+        return f"{name}/"
     if scheme == "etcd" and name and path.startswith("/"):
         _log.warning("%s: slashes before the prefix are ignored; to keep one, write ?namespace=/PREFIX/", where)
     return f"{name}/" if name else ""

@@ -75,6 +75,6 @@ class Writes:
             return results
         if (refusal := sessions.lasting_refusal(shared)) is not None:
             return [refusal] * len(results)
-        if isinstance(sessions.refusal(shared), LimitExceeded):  # the next session has a longer lease
+        if isinstance(sessions.refusal(shared), LimitExceeded):  # the next session has another lease
             return (yield from self.write_many(commands, timeout))
         return [_outcome_of(result) if isinstance(result, SessionLost) else result for result in results]

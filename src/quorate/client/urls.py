@@ -22,6 +22,7 @@ __all__ = [
     "WORDS",
     "Target",
     "bare",
+    "is_postgres",
     "parse_cluster",
     "parse_options",
     "parse_switch",
@@ -97,10 +98,12 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
     where = f"invalid {source} {redact(url)!r}"
     if not separator or ":" in scheme:
         raise ConfigError(f"{where}: no scheme; write quorate://{redact(url) or 'host:7400'}")
-    if scheme in OTHER_SERVICES:
-        raise ConfigError(f"{where}: this is {OTHER_SERVICES[scheme]}, but a Quorate cluster is needed: {FORM}")
+    if service := "PostgreSQL" if is_postgres(url) else OTHER_SERVICES.get(scheme):
+        raise ConfigError(f"{where}: this is {service}, but a Quorate cluster is needed: {FORM}")
     if scheme != "quorate":
-        raise ConfigError(f"{where}: unknown scheme {scheme!r}; expected {FORM}, or zookeeper://, etcd:// or consul://")
+        raise ConfigError(
+            f"{where}: unknown scheme {scheme!r}; expected {FORM}, or postgresql://, zookeeper://, etcd:// or consul://"
+        )
     rest, hash_mark, _ = rest.partition("#")
     if hash_mark:
         raise ConfigError(f"{where}: fragments ('#...') are not supported; write %23 if '#' is part of a name")
@@ -125,6 +128,15 @@ def parse_url(url: str | None = None, *, environ: Mapping[str, str] | None = Non
 def bare(url: str) -> str:
     """Remove the spaces, quotation marks and byte order mark around a URL."""
     return url.strip().strip("\"'\ufeff").strip()
+
+
+def is_postgres(url: str) -> bool:
+    """Return whether a URL has a scheme of PostgreSQL. The URL need not be valid.
+
+    >>> is_postgres("postgresql+asyncpg://db/shop"), is_postgres("postgres:7400")
+    (True, False)
+    """
+    return re.match(r"(?i)postgres(ql)?(\+\w+)?:/", url) is not None
 
 
 def redact(url: str) -> str:

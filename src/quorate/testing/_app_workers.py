@@ -28,8 +28,8 @@ async def empty_store(store: str | StateStore | None) -> AsyncIterator[str | Sta
     if not isinstance(store, str) or store.strip().lower() in ("", CLUSTER):
         yield CLUSTER if store is None else store
         return
-    from quorate.app.stores.postgres.database import Database
-    from quorate.app.stores.postgres.url import parse_url
+    from quorate.postgres.database import Database
+    from quorate.postgres.url import parse_url
 
     url = f"{store.strip()}{'&' if '?' in store else '?'}schema=quorate_test_{secrets.token_hex(8)}"  # the last counts
     with contextlib.closing(Database(parse_url(url))) as database:

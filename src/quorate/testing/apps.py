@@ -28,6 +28,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.workflows.control import export_journal
+from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import empty_store, find_work, flush_connections, is_placed, kill_worker
 
@@ -336,6 +337,7 @@ async def run_app(
     store: str | StateStore = "cluster",
     workers: int | None = None,
     replay: bool = False,
+    url: str | None = None,
 ) -> AsyncIterator[AppRig]:
     """Run an app with empty state: ``async with run_app(app, provide={"pool": fake}) as rig``.
 
@@ -350,9 +352,13 @@ async def run_app(
       kill them. By default there is one worker, and the test's calls start inside it.
     * ``replay``: unload each run of a workflow after each step, and replay it. This finds code that would be stuck
       after a crash.
+    * ``url``: a PostgreSQL database that coordinates the workers and keeps the state, in a new schema that is dropped
+      at the end. By default a node runs in this process; QUORATE_URL is ignored.
 
     Raises InvalidArgument for an invalid option.
     """
+    if url is not None and not (isinstance(url, str) and is_postgres(url.strip())):
+        raise InvalidArgument("invalid url: expected postgresql://…, or none for a node in this process")
     if start is not None and (not isinstance(start, datetime) or start.tzinfo is None):
         raise InvalidArgument(f"invalid start={start!r}: expected a datetime with a time zone")
     if workers is not None and (isinstance(workers, bool) or not isinstance(workers, int) or workers < 1):
@@ -369,7 +375,8 @@ async def run_app(
 
     async with (
         empty_store(store) as own_store,
-        aio.local() as client,
+        empty_store(url) as own_url,
+        aio.local() if url is None else aio.connect(f"{own_url}&max_lease=3600") as client,
         contextlib.nullcontext() if workers is None else app.connect(client) as outside,
     ):
         now = float(int(time.time())) if start is None else start.timestamp()

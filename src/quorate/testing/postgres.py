@@ -40,6 +40,7 @@ class _Server:
         """The password of the superuser ``postgres``."""
         self._programs = _find_program("initdb", "postgresql").resolve().parent
         self._account: dict[str, Any] = {}
+        self._environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
         self._schemas = itertools.count(1)
 
@@ -56,6 +57,8 @@ class _Server:
                 self._account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
                 os.chown(self.directory, nobody.pw_uid, nobody.pw_gid)
             self._command = self._prepare()
+            if "FAKETIME_TIMESTAMP_FILE" in self._environment:
+                self._write("clock", "+0\n")
             stack.callback(self._end, signal.SIGQUIT if isinstance(self, PostgresServer) else signal.SIGKILL)
             self.restart()
             self._stack = stack.pop_all()
@@ -93,10 +96,11 @@ class _Server:
         """Stop the server if it runs, start it on the same port, and wait until it answers."""
         self.stop()
         log = self.directory / "log"
+        environment = {name: value.format(home=self.directory) for name, value in self._environment.items()}
         with log.open("ab") as output:
             process = self._process = subprocess.Popen(
-                self._command, cwd=self.directory, env={"LC_ALL": "C"}, stdin=subprocess.DEVNULL, stdout=output,
-                stderr=output, start_new_session=True, **self._account,
+                self._command, cwd=self.directory, env={"LC_ALL": "C", **environment}, stdin=subprocess.DEVNULL,
+                stdout=output, stderr=output, start_new_session=True, **self._account,
             )  # fmt: skip
         # Its input closes when this process ends. PR_SET_PDEATHSIG would act when the calling thread ends.
         script = f"read line; kill -CONT {process.pid}; kill -QUIT {process.pid}"
@@ -155,17 +159,21 @@ class _Server:
 class PostgresServer(_Server):
     """A new PostgreSQL server that runs inside a ``with`` block. Raises Unsupported if PostgreSQL is not installed.
 
-    ``settings`` are those of postgresql.conf, such as ``{"fsync": "off"}``.
+    ``settings`` are those of postgresql.conf, such as ``{"fsync": "off"}``. ``environment`` has variables for the
+    server's process, in which ``{home}`` stands for its directory.
     """
 
-    def __init__(self, settings: Mapping[str, object] | None = None) -> None:
+    def __init__(
+        self, settings: Mapping[str, object] | None = None, *, environment: Mapping[str, str] | None = None
+    ) -> None:
         super().__init__(secrets.token_hex(8))
+        self._environment = dict(environment or {})
         self._settings = dict(settings or {})
         self._primary: PostgresServer | None = None
 
     def standby(self) -> PostgresServer:
         """Return a standby of this running server, with its settings. It starts in a ``with`` block of its own."""
-        standby = PostgresServer(self._settings)
+        standby = PostgresServer(self._settings, environment=self._environment)
         standby.password, standby._primary, standby._schemas = self.password, self, self._schemas
         return standby
 
@@ -217,10 +225,17 @@ class PostgresServer(_Server):
 class PostgresPair:
     """A primary and its standby, inside a ``with`` block. A failover swaps the two attributes."""
 
-    def __init__(self, settings: Mapping[str, object] | None = None, *, is_synchronous: bool = True) -> None:
+    def __init__(
+        self,
+        settings: Mapping[str, object] | None = None,
+        *,
+        is_synchronous: bool = True,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        self.is_synchronous: Final = is_synchronous
         names = _STANDBY if is_synchronous else ""
         replication = {"synchronous_standby_names": names, "wal_retrieve_retry_interval": "100ms", "wal_keep_size": 256}
-        self.primary = PostgresServer({**replication, **(settings or {})})
+        self.primary = PostgresServer({**replication, **(settings or {})}, environment=environment)
         self.standby = self.primary.standby()
 
     def __enter__(self) -> PostgresPair:
@@ -269,10 +284,21 @@ class PgBouncer(_Server):
         self._server = server
         self._pool_size = pool_size
 
+    def route(self, url: str) -> str:
+        """Return a URL of the server with this address in the place of its own."""
+        return url.replace(f":{self._server.port}/", f":{self.port}/")
+
+    def follow(self, server: PostgresServer) -> None:
+        """Restart in front of another server that has the same password."""
+        self.kill()
+        self._server = server
+        self._prepare()
+        self.restart()
+
     def _prepare(self) -> list[str]:
         users = self._write("users", f'"postgres" "{self.password}"\n')
         lines = [
-            "[databases]", f"* = host=127.0.0.1 port={self._server.port}",
+            "[databases]", f"* = host=127.0.0.1 port={self._server.port} auth_user=postgres",
             "[pgbouncer]", "listen_addr = 127.0.0.1", f"listen_port = {self.port}", "unix_socket_dir =",
             "auth_type = md5", f"auth_file = {users}", "pool_mode = transaction", "server_round_robin = 1",
             f"default_pool_size = {self._pool_size}", "server_login_retry = 0.2", "",

@@ -28,7 +28,7 @@ from quorate.app.placement.table import (
     component_key,
     put_declaration,
 )
-from quorate.app.stores.binding import RECORD, StoreRecord, read_record
+from quorate.app.stores.binding import RECORD, StoreRecord, read_record, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Rejected
@@ -78,6 +78,10 @@ class StoppedApp:
         """Return whether both are one app in one cluster, or in a cluster and its restored snapshot."""
         ours, theirs = await self._client.get(SECRET), await other._client.get(SECRET)
         return ours is not None and theirs is not None and ours.value == theirs.value
+
+    def store_of(self, url: str) -> str:
+        """Return the store that a URL or "cluster" means in the app's cluster."""
+        return store_of(self._client, url)
 
     def rows(self) -> ClusterRows:
         """Return the state in the cluster, which can be written until the record changes."""

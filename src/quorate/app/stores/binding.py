@@ -1,6 +1,7 @@
 """Ties an app to one store, so that no worker mistakes an empty store for the app's state.
 
-The row ``store`` of the app records the store. An app that has run without this row uses the cluster.
+The row ``store`` of the app records the store. An app that has run without this row uses the cluster. Where
+PostgreSQL takes the place of the cluster, its own database is the store that "cluster" stands for.
 
 A database and a cluster know each other by random ids, because both can have many URLs. The first worker registers the
 app in the database, records that in the cluster, and then enters the cluster in the database. Each step keeps what a
@@ -10,11 +11,12 @@ ids; failover.py distinguishes it from the original.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
@@ -30,8 +32,12 @@ from quorate.errors import ConfigError, Unsupported
 
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog, Registration
+    from quorate.backends.backend import ServiceBackend
+    from quorate.backends.postgres.service import Postgres
 
-__all__ = ["CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "read_record"]
+__all__ = [
+    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "read_record", "store_of",
+]  # fmt: skip
 
 VARIABLE: Final = "QUORATE_APP_STORE"
 RECORD: Final = "store"
@@ -130,8 +136,12 @@ class Binding(NamedTuple):
         """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.
 
         A migration changes the record first and looks for workers next, so one of the two always notices the other.
+        This also waits while PostgreSQL gives keys no new owner after a failover or a restore.
         """
         record = await StoreRecord.read(self.client)
+        while (service := _postgres_of(self.client)) is not None and (seconds := service.withheld_seconds):
+            await asyncio.sleep(seconds)
+            record = await StoreRecord.read(self.client)
         record.check_finished(self.app)
         if record != self.record:
             raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
@@ -155,7 +165,7 @@ async def open_store(
     record = (await read_record(client))[0] or (StoreRecord() if has_run else None)
     if record is not None:
         record.check_finished(app)
-    with open_catalog(app, target if isinstance(target, str) else CLUSTER) as catalog:
+    with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
         if catalog is None:
             store = ClusterStore(client) if isinstance(target, str) else target
             wanted = _describe(store)
@@ -172,13 +182,27 @@ async def open_store(
         await catalog.upgrade()
         postgres = catalog.open_store(registration, record.cluster)
         try:
-            failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity)
+            service = _postgres_of(client)
+            is_alone = service is not None and service.database.shown == catalog.shown
+            failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity, is_alone=is_alone)
             await postgres.continuity.attach(failover.follow)
             if registration.components != declarations or not registration.is_complete:
                 await catalog.declare(record.cluster, declarations)
             yield Binding(postgres, client, app, record, failover, catalog)
         finally:
             await postgres.close()
+
+
+def store_of(client: Client, url: str) -> str:
+    """Return the store that a URL or "cluster" means for this client. PostgreSQL keeps state in its own tables."""
+    service = _postgres_of(client)
+    return service.database.text if service is not None and url.strip().lower() in ("", CLUSTER) else url
+
+
+def _postgres_of(client: Client) -> Postgres | None:
+    if client.capabilities.service != "postgresql":
+        return None
+    return cast("Postgres", cast("ServiceBackend", client._core.backend).service)
 
 
 @contextlib.contextmanager

@@ -8,6 +8,8 @@ that starts compares its address and its place with that row:
   also be a copy, so the worker starts only if no other one serves. Running workers update the row when they follow.
 - Both differ for a restored dump. Only ``quorate app adopt`` makes that the app's database.
 
+If the database is also the coordination service, a copy has its own claims and its own row, so any copy is accepted.
+
 This file must not import asyncpg.
 """
 
@@ -84,13 +86,17 @@ class _Continuity(Protocol):
 class FailoverGuard:
     """Accepts or refuses each database server to which the store of one worker connects."""
 
-    def __init__(self, client: Client, app: str, cluster: str, catalog: _Catalog, continuity: _Continuity) -> None:
+    def __init__(
+        self, client: Client, app: str, cluster: str, catalog: _Catalog, continuity: _Continuity, *, is_alone: bool
+    ) -> None:
         self.went_back: Callable[[], object] = lambda: None
         self._client = client
         self._app = app
         self._cluster = cluster
         self._catalog = catalog
         self._continuity = continuity
+        self._is_alone = is_alone
+        """Whether ``client`` is connected to the same database."""
 
     async def check(self) -> None:
         """Raise ConfigError if other workers have moved on to another copy of the database."""
@@ -111,7 +117,7 @@ class FailoverGuard:
             return
         if server.place != former.place:
             await self._catalog.find()  # refuses a renamed schema
-            if went_back:  # and the restore may not even be complete
+            if went_back and not self._is_alone:  # and the restore may not even be complete
                 raise ConfigError(
                     f"the store {self._catalog.shown} was replaced by a copy that lacks acknowledged commits: put the "
                     f"original back, or stop all workers and run `quorate app adopt {self._app}`"
@@ -154,7 +160,7 @@ class FailoverGuard:
                 is_same, is_known = _is_same(row.server, server), row.has_address(server)
                 if is_same and is_known:
                     return
-                if not is_same:
+                if not is_same and not self._is_alone:
                     await self._check_replacement(row, former, server)
                 if is_same or is_known:
                     others = (address for address in (row.server.address, *row.aliases) if address != server.address)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = ["torture"]
 
+ALONE = "postgres-alone"
 PROBLEMS_SHOWN = 10
 DETAIL_LENGTH_MAX = 1500
 
@@ -47,10 +48,10 @@ DETAIL_LENGTH_MAX = 1500
     "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
 )
 @click.option(
-    "--store", type=click.Choice(["cluster", "postgres", "postgres-standby"], case_sensitive=False), default="cluster",
-    show_default=True, metavar="STORE",
-    help="Where components keep their state: cluster, postgres for a temporary server, or postgres-standby for one "
-         "with a synchronous standby.",
+    "--store", type=click.Choice(["cluster", "postgres", "postgres-standby", ALONE], case_sensitive=False),
+    default="cluster", show_default=True, metavar="STORE",
+    help="Where components keep their state: cluster, postgres for a temporary server, postgres-standby for one with "
+         "a synchronous standby, or postgres-alone to run without nodes, with other faults.",
 )  # fmt: skip
 @click.option("--history", type=click.Path(dir_okay=False, path_type=Path), help="Write all operations to this file.")
 @click.option("--picture", type=click.Path(dir_okay=False, path_type=Path), help="Draw a timeline of the run as SVG.")
@@ -82,14 +83,17 @@ def torture(
 
     Exit codes: 0 all checks passed; 1 the history shows an error; 2 an option is invalid.
     """
-    from quorate.testing.torture import checks, record, runner, schedule, timeline
+    from quorate.testing.torture import alone, checks, record, runner, schedule, timeline
     from quorate.testing.torture.workloads import WORKLOADS
 
     if faults == "list":
-        for name, description in schedule.FAULTS.items():
+        for name, description in (alone.FAULTS if store == ALONE else schedule.FAULTS).items():
             click.echo(f"{name:14}{description}")
         return
-    schedule.parse_faults(faults)  # raises an error for an unknown name before anything starts
+    # This raises an error for an unknown name before anything starts.
+    (alone.parse_faults if store == ALONE else schedule.parse_faults)(faults)
+    if stale_reads and store == ALONE:
+        raise click.UsageError("--stale-reads needs nodes: PostgreSQL answers every read from the primary")
     names = [name for name in map(str.strip, workloads.split(",")) if name not in ("", "all")]
     unknown = [name for name in names if name not in WORKLOADS]
     if unknown:
@@ -119,9 +123,9 @@ def torture(
 
 
 def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
-    from quorate.testing.torture import host
-    from quorate.testing.torture.runner import run
+    from quorate.testing.torture import alone, host, runner
 
+    run = alone.run if options.store == ALONE else runner.run
     host.private_mounts()
     # Like Ctrl-C, SIGTERM must stop all processes of the run.
     signal.signal(signal.SIGTERM, exit_on_signal)
@@ -192,6 +196,8 @@ def _show(report: Report, history: Path | None) -> None:
     ]
     summary = f"seed {head.get('seed')}, {head.get('nodes')} nodes, {report.seconds:.0f} s, "
     summary += f"{report.leaders} leader changes, {converged}"
+    if head.get("store") == ALONE:
+        summary = f"seed {head.get('seed')}, PostgreSQL alone, {report.seconds:.0f} s"
     if report.refused:
         summary += f", {report.refused} damaged log(s) refused"
     if not report.whole:

@@ -4,6 +4,8 @@ A seed determines the schedule of faults. Every operation of the clients is reco
 end. Read the files in this order:
 
 - :mod:`~quorate.testing.torture.runner`: one run, from the start of the cluster to the end of the record
+- :mod:`~quorate.testing.torture.alone`: the same with PostgreSQL in the place of the cluster
+- :mod:`~quorate.testing.torture.load`: the threads of the clients
 - :mod:`~quorate.testing.torture.schedule`: draws which faults happen when
 - :mod:`~quorate.testing.torture.faults`: causes them
 - :mod:`~quorate.testing.torture.cluster` and :mod:`~quorate.testing.torture.proxy`: the nodes, and the network between

@@ -17,7 +17,7 @@ from typing import Any, Final
 from quorate.errors import NodeFailed, QuorateError, StorageError
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.postgres import PostgresPair, PostgresServer
-from quorate.testing.torture import damage
+from quorate.testing.torture import damage, host
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.proxy import CLIENT
 from quorate.testing.torture.record import Record
@@ -25,7 +25,7 @@ from quorate.testing.torture.schedule import ALONE, PlannedFault
 from quorate.testing.torture.workers import Workers
 from quorate.testing.torture.workloads.locks import Locks
 
-__all__ = ["FaultInjector"]
+__all__ = ["FaultInjector", "disturb_holder"]
 
 READY_SECONDS: Final = 60.0
 CHANGE_SECONDS: Final = 60.0
@@ -42,6 +42,44 @@ def _nothing() -> None:
     """The end of a fault that is over when its method returns."""
 
 
+def disturb_holder(url: str, record: Record, children: contextlib.ExitStack, *, kills: bool) -> End:
+    """Kill or pause a client that holds a lock of the workload ``locks``.
+
+    If it is killed, the next client in the queue gets the lock. If it is paused for longer than its lease, the
+    cluster must refuse its next write, although this client still believes that it holds the lock.
+    """
+    name, lease = Locks.NAMES[0], Locks.LEASE
+    child = Child("holder", "quorate.testing.torture.holder")
+    children.callback(child.stop, kill=True)
+    child.start({"url": url})
+    token = _holder_operation(record, child, name, "acquire", None, command="acquire", lease=lease, timeout=10.0)
+    if token is None or kills:
+        child.stop(kill=True)
+        return _nothing
+    child.pause()
+
+    def end() -> None:
+        child.resume()
+        _holder_operation(
+            record, child, name, "guarded", token, command="put", token=token, key=f"{name}/guarded", value=str(token)
+        )
+        child.stop(kill=True)
+
+    return end
+
+
+def _holder_operation(record: Record, child: Child, name: str, kind: str, argument: Any, **request: Any) -> Any:
+    """Let the holder do something, and record it like the operations of other clients. Return its result."""
+    number = record.invoke("holder", Locks.name, name, kind, argument)
+    try:
+        result = child.ask({"name": name, **request}, 60.0)["result"]
+    except ChildFailed as error:
+        record.reply(number, error.reply["outcome"], error=error.reply["error"])
+        return None
+    record.reply(number, "ok", result)
+    return result
+
+
 class FaultInjector:
     """Carries out the schedule. Use it only in the thread that started the processes.
 
@@ -54,7 +92,7 @@ class FaultInjector:
         self.record = record
         self.workers = workers
         self._ends: dict[int, tuple[PlannedFault, End]] = {}
-        self._children: list[Child] = []
+        self._children = contextlib.ExitStack()
 
     # One fault
 
@@ -102,8 +140,7 @@ class FaultInjector:
 
     def close(self) -> None:
         """End the processes that faults have started."""
-        for child in self._children:
-            child.stop(kill=True)
+        self._children.close()
 
     def _record_error(self, kind: str, error: BaseException | str, node: ClusterNode | None = None) -> None:
         self.record.add_error(kind, error, node=node.name if node else None, log=node.log_tail() if node else "")
@@ -205,40 +242,8 @@ class FaultInjector:
         return _nothing
 
     def holder(self, planned: PlannedFault, victim: ClusterNode) -> End:
-        """Kill or pause a client that holds a lock of the workload ``locks``.
-
-        If it is killed, the next client in the queue gets the lock. If it is paused for longer than its lease, the
-        cluster must refuse its next write, although this client still believes that it holds the lock.
-        """
-        name, lease = Locks.NAMES[0], Locks.LEASE
-        child = Child("holder", "quorate.testing.torture.holder")
-        self._children.append(child)
-        child.start({"url": self.cluster.url})
-        token = self._holder_operation(child, name, "acquire", None, command="acquire", lease=lease, timeout=10.0)
-        if token is None or planned.details["kills"]:
-            child.stop(kill=True)
-            return _nothing
-        child.pause()
-
-        def end() -> None:
-            child.resume()
-            self._holder_operation(
-                child, name, "guarded", token, command="put", token=token, key=f"{name}/guarded", value=str(token)
-            )
-            child.stop(kill=True)
-
-        return end
-
-    def _holder_operation(self, child: Child, name: str, kind: str, argument: Any, **request: Any) -> Any:
-        """Let the holder do something, and record it like the operations of other clients. Return its result."""
-        number = self.record.invoke("holder", Locks.name, name, kind, argument)
-        try:
-            result = child.ask({"name": name, **request}, 60.0)["result"]
-        except ChildFailed as error:
-            self.record.reply(number, error.reply["outcome"], error=error.reply["error"])
-            return None
-        self.record.reply(number, "ok", result)
-        return result
+        """See :func:`disturb_holder`."""
+        return disturb_holder(self.cluster.url, self.record, self._children, kills=planned.details["kills"])
 
     def worker(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Kill, stop or pause a worker of the app. Afterwards it takes over components again."""
@@ -419,13 +424,8 @@ class FaultInjector:
 
     def clock(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Let the wall clock of a node jump. libfaketime reads the offset from a file."""
-        file = victim.home / "clock"
-        file.write_text(f"{planned.details['jump_seconds']:+d}\n", encoding="ascii")
-
-        def end() -> None:
-            file.write_text("+0\n", encoding="ascii")
-
-        return end
+        host.set_clock(victim.home, planned.details["jump_seconds"])
+        return lambda: host.set_clock(victim.home, 0)
 
     def membership(self, planned: PlannedFault, victim: ClusterNode) -> End:
         """Add a member, and then remove the victim, so that there are never fewer voters than before."""

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-__all__ = ["fake_clock_environment", "missing_tools", "mount_small_disk", "private_mounts", "unmount"]
+__all__ = ["fake_clock_environment", "missing_tools", "mount_small_disk", "private_mounts", "set_clock", "unmount"]
 
 FAKETIME_PATHS: Final = (
     "/usr/lib/*/faketime/libfaketimeMT.so.1",
@@ -45,20 +45,28 @@ def _faketime_library() -> str | None:
     return next((path for pattern in FAKETIME_PATHS for path in sorted(glob.glob(pattern))), None)
 
 
-def fake_clock_environment() -> dict[str, str]:
-    """Return the environment of a node whose wall clock can jump: by the seconds in the file ``{home}/clock``."""
+def fake_clock_environment(cache_seconds: int = 0) -> dict[str, str]:
+    """Return the environment of a server whose wall clock can jump: by the seconds in the file ``{home}/clock``.
+
+    With ``cache_seconds`` the server reads the file only that often, and not whenever it reads the clock.
+    """
     library = _faketime_library()
     if library is None:
         return {}
     return {
         "LD_PRELOAD": library,
         "FAKETIME_TIMESTAMP_FILE": "{home}/clock",
-        "FAKETIME_NO_CACHE": "1",
+        **({"FAKETIME_CACHE_DURATION": str(cache_seconds)} if cache_seconds else {"FAKETIME_NO_CACHE": "1"}),
         # Only wall clocks jump. No working kernel has a monotonic clock that does.
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         # Otherwise libfaketime reads the deadlines of condition variables as wall clock times.
         "FAKETIME_FORCE_MONOTONIC_FIX": "0",
     }
+
+
+def set_clock(home: Path, seconds: int) -> None:
+    """Set how far the wall clock of a server with that environment is ahead."""
+    (home / "clock").write_text(f"{seconds:+d}\n", encoding="ascii")
 
 
 def private_mounts() -> bool:

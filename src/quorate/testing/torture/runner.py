@@ -14,7 +14,6 @@ import shutil
 import tempfile
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -26,6 +25,7 @@ from quorate.testing.torture import host
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.convergence import stored_digests
 from quorate.testing.torture.faults import FaultInjector
+from quorate.testing.torture.load import TIMEOUTS, Load, Report, start_thread
 from quorate.testing.torture.proxy import Network
 from quorate.testing.torture.record import Record
 from quorate.testing.torture.schedule import PlannedFault, draw_schedule, parse_faults
@@ -35,19 +35,11 @@ from quorate.version import __version__
 
 __all__ = ["Options", "run"]
 
-TIMEOUTS: Final = (3.0, 1.0, 0.25)
-"""Timeouts of the users of a workload, in turn. Short ones leave many operations with an unknown outcome."""
 WATCH_SECONDS: Final = 0.1
 """How often each node is asked for its role."""
-PROGRESS_SECONDS: Final = 0.05
 LOAD_AFTER_SECONDS: Final = 1.5
 """How long the users continue after the cluster has recovered."""
-JOIN_SECONDS: Final = 60.0
-ERRORS_MAX: Final = 10
-"""After so many errors that a workload must not raise, its user stops."""
 DATABASES: Final[dict[str, Callable[[], Any]]] = {"postgres": PostgresServer, "postgres-standby": PostgresPair}
-
-Report = Callable[[str, dict[str, Any]], object]
 
 
 @dataclass(frozen=True)
@@ -57,7 +49,7 @@ class Options:
     ``seconds`` is the duration of the load. ``faults`` is a list for
     :func:`~quorate.testing.torture.schedule.parse_faults`. An empty ``workloads`` means all of them. ``store`` is where
     components keep their state: "cluster", "postgres" for a temporary PostgreSQL server, or "postgres-standby" for one
-    with a synchronous standby.
+    with a synchronous standby. For "postgres-alone" see :mod:`quorate.testing.torture.alone`.
     """
 
     seed: int
@@ -116,20 +108,17 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
         return record.events
 
 
-class Run:
+class Run(Load):
     """The phases of a run, and its threads."""
 
     def __init__(
         self, options: Options, record: Record, cluster: Cluster, kinds: tuple[str, ...], report: Report
     ) -> None:
+        super().__init__(record, report)
         self.options = options
-        self.record = record
         self.cluster = cluster
         self.schedule = draw_schedule(options.seed, options.seconds, kinds, options.nodes)
-        self.report = report
-        self.load_ends = threading.Event()
         self.run_ends = threading.Event()
-        self.user_threads: list[threading.Thread] = []
         self.watchers: dict[str, threading.Thread] = {}
         """By the name of the node."""
 
@@ -156,7 +145,7 @@ class Run:
         self.begin_phase("load")
         for name, workload in workloads.items():
             for user in users[name]:
-                self.user_threads.append(_start_thread(user.name, self.use, workload, user))
+                self.start_user(workload, user)
         self.cause_faults(injector)
         self.begin_phase("healing")
         has_recovered = self.heal(injector)
@@ -173,10 +162,6 @@ class Run:
         if has_recovered:
             self.compare_nodes()
         self.begin_phase("done")
-
-    def begin_phase(self, name: str) -> None:
-        self.record.add("phase", name=name)
-        self.report("phase", {"name": name})
 
     # Faults
 
@@ -220,13 +205,6 @@ class Run:
         except QuorateError as error:
             return f"{error}: {node.log_tail()[-500:]}"
 
-    def sleep(self, seconds: float) -> None:
-        """Wait, and report the progress meanwhile."""
-        deadline = time.monotonic() + seconds
-        while (left := deadline - time.monotonic()) > 0:
-            self.report("turn", {"seconds": self.record.now, "operations": self.record.acknowledged})
-            time.sleep(min(left, PROGRESS_SECONDS))
-
     # Users
 
     def make_users(self, workload: type[Workload], settings: Settings, clients: contextlib.ExitStack) -> list[User]:
@@ -243,38 +221,13 @@ class Run:
             users.append(User(f"{workload.name} {number + 1}", client, self.record, settings.seed, pinned))
         return users
 
-    def use(self, workload: Workload, user: User) -> None:
-        """Let a user work until the load ends. Runs in the user's thread."""
-        errors = 0
-        while not self.load_ends.is_set() and errors < ERRORS_MAX:
-            try:
-                workload.act(user)
-            except Exception as error:
-                errors += 1
-                self.record.add_error(f"a client of {workload.name}", error, log=traceback.format_exc()[-2000:])
-            self.load_ends.wait(user.random.expovariate(1 / workload.pause))
-
-    def join_users(self) -> None:
-        deadline = time.monotonic() + JOIN_SECONDS
-        for thread in self.user_threads:
-            thread.join(max(deadline - time.monotonic(), 0.0))
-            if thread.is_alive():
-                self.record.add_error(f"client {thread.name}", "an operation did not return")
-
-    def finish(self, workload: Workload, user: User) -> None:
-        """Let one user read back what a workload has written."""
-        try:
-            workload.finish(user)
-        except Exception as error:
-            self.record.add_error(f"the end of {workload.name}", error)
-
     # Watchers
 
     def watch_nodes(self) -> None:
         """Start a watcher for each member that has none."""
         for name, node in list(self.cluster.nodes.items()):
             if name not in self.watchers:
-                self.watchers[name] = _start_thread(f"watch {name}", self.watch, node)
+                self.watchers[name] = start_thread(f"watch {name}", self.watch, node)
 
     def watch(self, node: ClusterNode) -> None:
         """Record each change of a node's role or term. Asks the node directly, not through the proxy."""
@@ -326,9 +279,3 @@ class Run:
         self.run_ends.set()
         for thread in (*self.user_threads, *self.watchers.values()):
             thread.join(10.0)
-
-
-def _start_thread(name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
-    thread = threading.Thread(target=function, args=arguments, name=name, daemon=True)
-    thread.start()
-    return thread

@@ -1,10 +1,7 @@
-"""State in PostgreSQL. Importing this package needs asyncpg.
+"""State in PostgreSQL. Importing this package needs asyncpg. URLs, connections and errors are in `quorate.postgres`.
 
 ::
 
-    url.py         the URL of a store, and its form without credentials
-    pool.py        connections: several hosts, idle ones, and a server's limit
-    database.py    statements, time limits, and the meaning of each error
     schema.py      the tables, the functions that use them, and their upgrade
     catalog.py     creates and upgrades the tables; the apps of a schema, and the cluster of each
     continuity.py  notices a new server, and whether it has lost commits

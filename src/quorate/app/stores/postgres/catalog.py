@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.app.core.records.slots import Declaration
-from quorate.app.stores.postgres.database import Database
 from quorate.app.stores.postgres.schema import CREATE, REWRITE, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
-from quorate.app.stores.postgres.url import parse_url
 from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unsupported
+from quorate.postgres.database import Database
+from quorate.postgres.url import parse_url
 
 __all__ = ["Catalog", "Registration"]
 

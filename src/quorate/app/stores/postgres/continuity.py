@@ -21,9 +21,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias, final
 
 from quorate.app.stores.failover import DatabaseServer, Fence
-from quorate.app.stores.postgres.database import Database, ServerChanged
 from quorate.app.stores.postgres.schema import WRITER_DAYS
 from quorate.errors import Indeterminate, QuorateError, Unreachable
+from quorate.postgres.database import Database, ServerChanged
 
 __all__ = ["Continuity"]
 

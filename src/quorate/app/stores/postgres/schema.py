@@ -1,8 +1,5 @@
 """The tables of a store, and the functions through which workers use them. docs/guide/postgresql.md describes both.
 
-Functions keep their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when it
-has millions of rows, so the settings and the form of each query leave the planner only the index.
-
 Workers of Quorate 0.2.0 refuse any ``VERSION`` but 1, and use its columns and signatures. A change that keeps those is
 an *upgrade*: it raises ``UPGRADES``, and extends ``UPGRADE``.
 """
@@ -12,19 +9,14 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.app.stores.postgres import schema_indexes as indexes
+from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = [
-    "CREATE", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "REWRITE", "UPGRADE", "UPGRADES", "VERSION",
-    "WRITER_DAYS",
-]  # fmt: skip
+__all__ = ["CREATE", "REWRITE", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
 
 VERSION: Final = 1
 UPGRADES: Final = 2
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
-OTHER_VERSION: Final = "QR001"
-OTHER_OWNER: Final = "QR002"
-OTHER_SERVER: Final = "QR003"
 
 _TABLES: Final = """
 CREATE TABLE {schema}.quorate_version (version integer PRIMARY KEY);
@@ -328,15 +320,6 @@ BEGIN
 END $$;
 """
 
-_SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
-    SET enable_bitmapscan = off SET enable_sort = off"""
-
-# After waiting for a lock, a procedure has to see what the holder committed, whatever the default of the database is.
-_READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read committed' THEN
-        COMMIT;
-        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    END IF;"""
-
 # An error message quotes the upgrade on one line, so its SQL has no comments.
 #
 # quorate_begin    lets the client see the warning about a standby that has not confirmed the commit
@@ -347,10 +330,7 @@ _READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read
 _UPGRADED: Final = """
 CREATE FUNCTION {schema}.quorate_begin() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    PERFORM set_config('lock_timeout', '5s', true), set_config('client_min_messages', 'warning', true);
-    IF current_setting('synchronous_commit') = 'off' THEN
-        PERFORM set_config('synchronous_commit', 'on', true);
-    END IF;
+    {durably}
 END $$;
 
 CREATE FUNCTION {schema}.quorate_server() RETURNS text LANGUAGE plpgsql AS $$
@@ -417,7 +397,7 @@ BEGIN
         _numbers, _entry_components, _entry_keys, _kinds, _entry_slots, _names, _values, _dues
     );
 END $$;
-"""
+""".replace("{writer_days}", str(WRITER_DAYS))
 
 # Whichever role upgrades, the additions get the owner and the grants of the existing tables.
 _ADOPT: Final = """
@@ -434,7 +414,7 @@ BEGIN
         FROM unnest(ARRAY{tables}) name
         UNION ALL SELECT format('ALTER ROUTINE %s OWNER TO %s', oid::regprocedure, _heads.relowner::regrole)
         FROM pg_proc WHERE pronamespace = _heads.relnamespace AND proowner <> _heads.relowner
-            AND starts_with(proname, 'quorate_')
+            AND starts_with(proname, 'quorate_') AND NOT starts_with(proname, 'quorate_kv_')
     LOOP
         EXECUTE _command;
     END LOOP;
@@ -456,45 +436,21 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
 """
 
 
-def _exclusively(body: str) -> str:
-    """Return one statement that runs ``body`` while no other process changes the schema. Workers start together."""
-    statement = (
-        f"DO $do$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}')); {body} END $do$"
-    )
-    for placeholder, text in (
-        ("{settings}", _SETTINGS),
-        ("{read_committed}", _READ_COMMITTED),
-        ("{writer_days}", str(WRITER_DAYS)),
-        ("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
-        ("CREATE PROCEDURE", "CREATE OR REPLACE PROCEDURE"),
-    ):
-        statement = statement.replace(placeholder, text)
-    return statement
-
-
-def _has_table(name: str) -> str:
-    return f"""EXISTS (SELECT FROM pg_tables WHERE '"' || schemaname || '"' = '{{schema}}' AND tablename = '{name}')"""
-
-
-CREATE: Final = _exclusively(f"""
-    IF {_has_table("quorate_version")} THEN
+CREATE: Final = exclusively(f"""
+    IF {has_table("quorate_version")} THEN
         RETURN;
     END IF;
-    -- IF NOT EXISTS would need the right to create schemas even if this one exists.
-    IF NOT EXISTS (SELECT FROM pg_namespace WHERE '"' || nspname || '"' = '{{schema}}') THEN
-        CREATE SCHEMA {{schema}};
-    END IF;
-    {_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE_1}{_UPGRADE_2}
+    {CREATE_SCHEMA}{_TABLES}{_CHECK}{_READS}{_WRITES}{_UPGRADE_1}{_UPGRADE_2}
 """)
 """One statement that creates everything, unless it exists."""
 
 _UPGRADE_ONCE: Final = f"""
-    IF NOT {_has_table("quorate_upgrades")} THEN {_UPGRADE_1} END IF;
-    IF NOT {_has_table("quorate_indexed")} THEN {_UPGRADE_2} END IF;
+    IF NOT {has_table("quorate_upgrades")} THEN {_UPGRADE_1} END IF;
+    IF NOT {has_table("quorate_indexed")} THEN {_UPGRADE_2} END IF;
 """
 
-UPGRADE: Final = " ".join(_exclusively(_UPGRADE_ONCE).split())
+UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())
 """One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers keep running."""
 
-REWRITE: Final = _exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
+REWRITE: Final = exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
 """One statement that makes the functions of a renamed schema use its new name."""

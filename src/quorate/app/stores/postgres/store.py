@@ -19,8 +19,8 @@ from quorate.app.core.records.slots import Slot, SlotId, claim_key
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.app.stores.postgres.batcher import Batcher
 from quorate.app.stores.postgres.continuity import Continuity
-from quorate.app.stores.postgres.database import Database
 from quorate.errors import LimitExceeded, Moved
+from quorate.postgres.database import Database
 
 __all__ = ["PostgresStore"]
 

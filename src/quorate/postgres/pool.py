@@ -15,8 +15,8 @@ from typing import Any, Final, final
 
 import asyncpg
 
-from quorate.app.stores.postgres.url import DatabaseUrl
-from quorate.app.transport.waiting import wait_for
+from quorate.client.waiting import wait_for
+from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Pool", "PooledConnection"]
 
@@ -32,7 +32,7 @@ FULL_PAUSES: Final = (0.02, 0.05, 0.1, 0.2, 0.4)
 """The pauses between attempts to open the only connection. The server may still count some that were just closed or
 refused."""
 
-_log = logging.getLogger("quorate.app")
+_log = logging.getLogger("quorate.postgres")
 
 
 @final
@@ -81,10 +81,10 @@ class Pool:
         self._is_closed = True
         self.close_idle()
 
-    def close_idle(self) -> None:
-        """Close the connections that are not in use."""
-        while self._idle:
-            self._idle.pop().driver.terminate()
+    def close_idle(self, seconds: float = 0.0) -> None:
+        """Close the connections that have not been in use for this long."""
+        while self._idle and time.monotonic() - self._idle[0].used_at >= seconds:
+            self._idle.pop(0).driver.terminate()
 
     def release(self, connection: PooledConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool."""
@@ -138,7 +138,7 @@ class Pool:
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "the store %s allows fewer than %d connections (%s): raise its limit, or lower connections= in the URL",
+                "%s allows fewer than %d connections (%s): raise its limit, or lower connections= in the URL",
                 self._url.shown, self._url.connections, error.args[0],
             )  # fmt: skip
 

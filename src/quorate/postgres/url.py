@@ -1,4 +1,4 @@
-"""The URL of a store in PostgreSQL. No message quotes it, because it may contain a password anywhere.
+"""The URL of a PostgreSQL database. No message quotes it, because it may contain a password anywhere.
 
 Users paste URLs that were written for libpq, SQLAlchemy or Prisma. asyncpg would send each option that it does not know
 to the server as a setting, so the options of those clients are translated, dropped or refused here.
@@ -36,7 +36,7 @@ _IGNORED: Final = (
     "pgbouncer", "pool_timeout", "prepare_threshold", "prepared_statement_cache_size", "sslcompression",
     "statement_cache_size",
 )  # fmt: skip
-"""Options that tune a pool, cache or feature which the store does not have."""
+"""Options that tune a pool, cache or feature which Quorate does not have."""
 _UNSUPPORTED: Final[dict[str, tuple[str, ...]]] = {
     "channel_binding": ("disable", "prefer"), "gssencmode": ("disable", "prefer"), "require_auth": (),
     "requirepeer": (), "sslcertmode": ("allow",), "sslcrldir": (), "sslidentity": (), "sslsni": ("1",),
@@ -56,7 +56,7 @@ _TCP_OPTIONS: Final = {
 }  # fmt: skip
 """Each option with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""
 
-_log = logging.getLogger("quorate.app")
+_log = logging.getLogger("quorate.postgres")
 
 
 @dataclass(frozen=True)
@@ -73,10 +73,17 @@ class DatabaseUrl:
     """Arguments of ``setsockopt``."""
     files: dict[str, str]
     """The paths of certificates and keys, by option."""
+    text: str = field(repr=False)
+    """The whole URL."""
+    hosts: tuple[tuple[str, int], ...]
+    """The servers that are reached over TCP, as far as the URL and PGHOST name them."""
+    max_lease: float
+    client_options: dict[str, str]
+    """The options of every Quorate client. A store ignores these and ``max_lease``, so that one URL serves both."""
 
 
-def parse_url(text: str) -> DatabaseUrl:
-    """Separate the options of Quorate from those of asyncpg.
+def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") -> DatabaseUrl:
+    """Separate the options of Quorate from those of asyncpg. ``invalid`` begins the error for text that is not a URL.
 
     >>> parse_url(" Postgres://anna:secret@db:5432/shop?sslmode=require&password=secret ").shown
     'postgresql://db:5432/shop?schema=quorate'
@@ -84,14 +91,18 @@ def parse_url(text: str) -> DatabaseUrl:
     match = _URL.fullmatch(text.strip())
     if match is None:
         raise ConfigError(
-            "invalid store: expected 'cluster' or postgresql://USER:PASSWORD@HOST:PORT/DATABASE?schema=NAME, with "
-            "special characters percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #)"
+            f"{invalid} postgresql://USER:PASSWORD@HOST:PORT/DATABASE?schema=NAME, with special characters "
+            "percent-encoded (%40 for @, %2F for /, %3F for ?, %23 for #)"
         )
     options = _read_options(match["query"] or "")
     _refuse_conflicts(match, options)
     schema = options.pop("schema", "quorate")
     if not re.fullmatch(r"[\w .-]+", schema) or len(schema.encode()) > 63:
-        raise ConfigError("invalid schema in the store's URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
+        raise ConfigError("invalid schema in the PostgreSQL URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
+    client_options = {name: options.pop(name) for name in ("label", "namespace") if name in options}
+    if "timeout" in options:
+        client_options["timeout"] = options["timeout"]
+    max_lease = _pop_number(options, "max_lease", 60.0, least=1)
     timeout = _pop_number(options, "timeout", 10.0, least=0.1)
     connect_timeout = _pop_number(options, "connect_timeout", timeout, least=0.1)
     connections = int(_pop_number(options, "connections", 4, least=1))
@@ -102,11 +113,26 @@ def parse_url(text: str) -> DatabaseUrl:
     shown = f"postgresql://{match['hosts']}{path}?{urlencode(public, safe='/')}"
     hosts = _pop_hosts(options, match["hosts"])
     if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
-        options["target_session_attrs"] = "primary"  # the store refuses a standby
+        options["target_session_attrs"] = "primary"  # Quorate refuses a standby
     options.setdefault("application_name", "quorate")
     dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
     files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}
-    return DatabaseUrl(dsns, shown, schema, timeout, connect_timeout, connections, socket_options, files)
+    return DatabaseUrl(
+        dsns, shown, schema, timeout, connect_timeout, connections, socket_options, files, text.strip(),
+        tuple(filter(None, (_tcp_address(host, options) for host in hosts))), max_lease, client_options,
+    )  # fmt: skip
+
+
+def _split_port(address: str) -> tuple[str, str]:
+    host, port = re.fullmatch(r"(.*?)(?::(\d+))?", address).groups("")  # type: ignore[union-attr]
+    return host.strip("[]"), port
+
+
+def _tcp_address(address: str, options: dict[str, str]) -> tuple[str, int] | None:
+    host, port = _split_port(address)
+    host = unquote(host) or options.get("host") or os.environ.get("PGHOST", "")
+    port = port or options.get("port") or os.environ.get("PGPORT", "")
+    return (host, int(port) if port.isdecimal() else 5432) if host and not host.startswith("/") else None
 
 
 def _read_options(query: str) -> dict[str, str]:
@@ -128,22 +154,21 @@ def _refuse_conflicts(match: re.Match[str], options: dict[str, str]) -> None:
     parts = {"user": user, "password": password, "dbname": (match["path"] or "")[1:]}
     parts["database"] = parts["dbname"]
     if "," not in match["hosts"]:
-        host, port = re.fullmatch(r"(.*?)(?::(\d+))?", match["hosts"]).groups("")  # type: ignore[union-attr]
-        parts |= {"host": host.strip("[]"), "port": port}
+        parts["host"], parts["port"] = _split_port(match["hosts"])
     elif "host" in options:
         parts["host"] = match["hosts"]
     for name, part in parts.items():
         if part and options.get(name, unquote(part)) != unquote(part):
             raise ConfigError(
-                f"invalid option {name} in the store's URL: the part before the '?' gives another {name}; remove one "
-                "of the two, as in postgresql://USER@/DATABASE?host=/path/of/socket"
+                f"invalid option {name} in the PostgreSQL URL: the part before the '?' gives another {name}; remove "
+                "one of the two, as in postgresql://USER@/DATABASE?host=/path/of/socket"
             )
 
 
 def _pop_number(options: dict[str, str], name: str, default: float, *, least: float, most: int = 3600) -> float:
     text = options.pop(name, str(default))
     if not re.fullmatch(r"\d*\.?\d+", text) or not least <= float(text) <= most:
-        raise ConfigError(f"invalid {name} in the store's URL: expected a number from {least} to {most}")
+        raise ConfigError(f"invalid {name} in the PostgreSQL URL: expected a number from {least} to {most}")
     return float(text)
 
 
@@ -162,12 +187,12 @@ def _translate_security(options: dict[str, str]) -> None:
     for name, harmless in _UNSUPPORTED.items():
         if name in options and options.pop(name) not in ("", *harmless):
             raise ConfigError(
-                f"invalid option {name} in the store's URL: asyncpg cannot enforce it. Remove it, and use "
+                f"invalid option {name} in the PostgreSQL URL: asyncpg cannot enforce it. Remove it, and use "
                 "sslmode=verify-full with sslrootcert=FILE or sslrootcert=system to authenticate the server"
             )
     for variable in ("PGCHANNELBINDING", "PGGSSENCMODE", "PGREQUIREAUTH"):
         if os.environ.get(variable, "") not in ("", "disable", "prefer"):
-            _log.warning("the store ignores %s, which asyncpg cannot enforce: use sslmode=verify-full", variable)
+            _log.warning("Quorate ignores %s, which asyncpg cannot enforce: use sslmode=verify-full", variable)
     if "sslaccept" in options and "sslcert" in options and "sslkey" not in options:  # Prisma's name for the authority
         options.setdefault("sslrootcert", options.pop("sslcert"))
     if options.get("sslaccept") == "strict":
@@ -178,7 +203,7 @@ def _translate_security(options: dict[str, str]) -> None:
             modes.append(spellings.get(options.pop(name).lower()))
             if modes[-1] is None:
                 expected = ", ".join(spelling for spelling in spellings if spelling)
-                raise ConfigError(f"invalid {name} in the store's URL: expected one of {expected}")
+                raise ConfigError(f"invalid {name} in the PostgreSQL URL: expected one of {expected}")
     if options.get("sslrootcert") == "system":
         modes.append("verify-full")  # anyone can get some certificate from a public authority
         paths = ssl.get_default_verify_paths()
@@ -190,7 +215,7 @@ def _translate_security(options: dict[str, str]) -> None:
 def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
     """Return each host with its port, for a URL. A single host stays where it is, so that asyncpg's defaults apply."""
     if "hostaddr" in options:
-        raise ConfigError("invalid option hostaddr in the store's URL: remove it, and give the address as the host")
+        raise ConfigError("invalid option hostaddr in the PostgreSQL URL: remove it, and give the address as the host")
     hosts = authority.split(",")
     if not authority:
         listed = options.get("host") or ("" if "service" in options else os.environ.get("PGHOST", ""))
@@ -200,6 +225,6 @@ def _pop_hosts(options: dict[str, str], authority: str) -> list[str]:
     options.pop("host", None)
     ports = (options.pop("port", "") or os.environ.get("PGPORT") or "5432").split(",")
     if len(ports) not in (1, len(hosts)) or not all(hosts):
-        raise ConfigError("invalid hosts in the store's URL: expected HOST:PORT,HOST:PORT")
+        raise ConfigError("invalid hosts in the PostgreSQL URL: expected HOST:PORT,HOST:PORT")
     ports *= len(hosts) // len(ports)
     return [host if re.search(r":\d+$", host) else f"{host}:{port}" for host, port in zip(hosts, ports, strict=True)]

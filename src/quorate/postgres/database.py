@@ -12,9 +12,6 @@ from typing import Any, Final, final
 
 import asyncpg
 
-from quorate.app.stores.postgres.pool import Pool, PooledConnection
-from quorate.app.stores.postgres.schema import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
-from quorate.app.stores.postgres.url import DatabaseUrl
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -25,6 +22,9 @@ from quorate.errors import (
     Unreachable,
     Unsupported,
 )
+from quorate.postgres.pool import Pool, PooledConnection
+from quorate.postgres.sql import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
+from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Database", "ServerChanged"]
 
@@ -59,11 +59,16 @@ _REFUSALS: Final[dict[str, type[QuorateError]]] = {
 
 @final
 class Database:
-    """The database at a URL. ``{schema}`` in a statement stands for the schema of the URL."""
+    """The database at a URL. ``{schema}`` in a statement stands for the schema of the URL.
 
-    def __init__(self, url: DatabaseUrl) -> None:
+    ``role`` is what messages call it.
+    """
+
+    def __init__(self, url: DatabaseUrl, role: str = "store") -> None:
         self.url: Final = url
+        self._subject = f"the {role} {url.shown}"
         self._pool = Pool(url)
+        self.close_idle: Final = self._pool.close_idle
 
     def close(self) -> None:
         """Close idle connections now, and the others when their statements end."""
@@ -74,12 +79,20 @@ class Database:
         return query.replace("{schema}", f'"{self.url.schema}"')
 
     async def fetch(
-        self, query: str, *arguments: object, is_commit: bool = False, timeout: float | None = None
+        self,
+        query: str,
+        *arguments: object,
+        is_commit: bool = False,
+        timeout: float | None = None,
+        may_cancel: bool = True,
     ) -> list[Any]:
         """Return the rows of a statement. ``timeout`` can shorten that of the URL.
 
         If the outcome is unknown, a commit raises Indeterminate. Other statements can be repeated, and raise
         Unreachable. The outcome of a write is also unknown if a synchronous standby has not confirmed it.
+
+        A cancellation makes such a write visible to others. So without ``may_cancel``, a statement that takes too long
+        is left to the server, and only its connection is closed.
         """
         try:
             connection = await self._pool.acquire()
@@ -91,7 +104,10 @@ class Database:
             try:
                 statement = connection.statements.get(query) or await self._prepare(connection, query, deadline)
                 is_sent = True
-                rows = await _fetch_despite_conflicts(statement, arguments, deadline)
+                if may_cancel:
+                    rows = await _fetch_despite_conflicts(statement, arguments, deadline)
+                else:
+                    rows = await _fetch_or_hang_up(connection, statement, arguments, deadline)
             except (asyncio.TimeoutError, asyncio.CancelledError):
                 # A backend that waits for a standby or a lock does not notice a closed socket, and would linger.
                 await connection.is_answering()
@@ -121,7 +137,7 @@ class Database:
         return statement
 
     def _translate_connecting(self, error: Exception) -> QuorateError:
-        invalid = f"invalid URL of the store {self.url.shown}"
+        invalid = f"invalid URL of {self._subject}"
         if isinstance(error, (ValueError, OverflowError)) and not isinstance(error, OSError):
             return ConfigError(f"{invalid}: {error}")
         if isinstance(error, FileNotFoundError):
@@ -149,17 +165,32 @@ class Database:
                 )
             if kind is not None and (error.severity_en == "ERROR" or not may_be_stored):
                 verdict = "is full" if code == "53100" else "refused the request"
-                return kind(f"the store {self.url.shown} {verdict}: {reason}")
+                return kind(f"{self._subject} {verdict}: {reason}")
         return self._outage(reason or type(error).__name__, may_be_stored)
 
     def _outage(self, reason: str, may_be_stored: bool) -> QuorateError:
         if may_be_stored:
-            return Indeterminate(f"the store {self.url.shown} may or may not have stored the commit: {reason}")
-        return Unreachable(f"the store {self.url.shown} is unavailable: {reason}")
+            return Indeterminate(f"{self._subject} may or may not have stored the commit: {reason}")
+        return Unreachable(f"{self._subject} is unavailable: {reason}")
 
 
 def _seconds_until(deadline: float) -> float:
     return max(deadline - time.monotonic(), 0.001)
+
+
+async def _fetch_or_hang_up(
+    connection: PooledConnection, statement: Any, arguments: tuple[object, ...], deadline: float
+) -> list[Any]:
+    alarm = asyncio.get_running_loop().call_later(_seconds_until(deadline), connection.driver.terminate)
+    try:
+        rows: list[Any] = await statement.fetch(*arguments)
+    except asyncpg.ConnectionDoesNotExistError:
+        if time.monotonic() >= deadline:
+            raise asyncio.TimeoutError from None
+        raise
+    finally:
+        alarm.cancel()
+    return rows
 
 
 async def _fetch_despite_conflicts(statement: Any, arguments: tuple[object, ...], deadline: float) -> list[Any]:

@@ -1,0 +1,1 @@
+"""PostgreSQL as a service; see `service.py`. Importing its modules needs asyncpg."""

@@ -1,0 +1,186 @@
+"""Runs the statements of a client, and notices when the database may have gone back in time.
+
+A server cannot lose a commit while it runs. So each statement names the *run* that the client knows, which is one start
+of one server with one era of one copy of the tables, and any other run refuses it. This also works behind PgBouncer,
+where connections outlive a server. The client then *attaches* again, which begins a new era if necessary; see
+`schema.py`.
+
+Only the thread of the client's loop uses this file, except for the attributes that say otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import dataclasses
+import json
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, final
+
+from quorate.backends.postgres.schema import create_statement
+from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
+from quorate.postgres.database import Database, ServerChanged
+from quorate.postgres.url import DatabaseUrl
+
+__all__ = ["Channel", "Head"]
+
+CONNECTIONS: Final = 3
+"""The most connections for statements. Requests leave one of them to the renewal of sessions."""
+STATEMENT_SECONDS: Final = 5.0
+"""The least time for a statement. The ``timeout`` of a URL also limits calls, and may be much shorter."""
+PAUSE_SECONDS: Final = (0.05, 0.5)
+"""The first and the longest pause between attempts to attach."""
+CHANGES_MAX: Final = 3
+"""How many runs one request tries."""
+
+_ATTACH: Final = "CALL {schema}.quorate_kv_attach(NULL, $1, $2)"
+
+_log = logging.getLogger("quorate.backends")
+
+
+class Head(NamedTuple):
+    """The row of ``quorate_kv_head`` when the client attached."""
+
+    run: str
+    server_version: str
+    max_lease_ms: int
+    channel: str
+    """The name for NOTIFY. It is random, so that only roles that can read the tables can listen."""
+    era: int
+    former_era: int
+    former_end: int
+    """The last revision of the former era that the database has kept."""
+    withheld_ms: int
+
+
+@final
+class Channel:
+    """The statements of one client. ``follow`` is called with each new run, before any statement uses it.
+
+    Its argument says whether the database has lost a revision that this client has seen.
+    """
+
+    def __init__(self, url: DatabaseUrl, follow: Callable[[bool], None]) -> None:
+        connections = min(url.connections, CONNECTIONS)
+        self.url: Final = dataclasses.replace(url, connections=connections, timeout=max(url.timeout, STATEMENT_SECONDS))
+        self.database: Final = Database(self.url, "database")
+        self.revision = 0
+        """The highest revision that this client has seen."""
+        self.head: Head | None = None
+        self.trouble = ""
+        self.withheld_until = 0.0
+        """The time of ``time.monotonic()`` until which a holder that the database has forgotten may rely on its grant.
+        Any thread may read these three."""
+        self._follow = follow
+        self._turns = asyncio.Semaphore(max(connections - 1, 1))
+        self._attaching: asyncio.Task[QuorateError | None] | None = None
+        self._is_attached = False
+        self._attached_at = self._pause = 0.0
+
+    async def attached(self) -> Head:
+        """Return the head of the current run. Concurrent callers share one attempt to attach."""
+        if not self._is_attached:
+            if self._attaching is None or self._attaching.done():
+                self._attaching = asyncio.create_task(self._try_to_attach())
+            if error := await asyncio.shield(self._attaching):
+                raise copy.copy(error)
+        assert self.head is not None, "the client has attached"
+        return self.head
+
+    async def fetch(
+        self,
+        query: str,
+        arguments: Callable[[], tuple[object, ...]],
+        *,
+        is_commit: bool = False,
+        urgent_seconds: float | None = None,
+    ) -> list[Any]:
+        """Return the rows of a routine. ``arguments`` is called when the run is known, and may raise.
+
+        With ``urgent_seconds`` as its time limit, the statement does not wait for its turn. A commit is never canceled,
+        because other clients would then see it before a synchronous standby has it.
+        """
+        for _ in range(CHANGES_MAX):
+            await self.attached()
+            async with contextlib.nullcontext() if urgent_seconds else self._turns:
+                if not self._is_attached or (head := self.head) is None:
+                    continue  # a statement has failed meanwhile, so all waiting ones share the next attempt
+                values = (head.run, self.revision, *arguments())
+                try:
+                    rows = await self.database.fetch(
+                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit
+                    )
+                except (Unreachable, Indeterminate, ConfigError) as error:
+                    if head is self.head:
+                        self._is_attached = False
+                    if isinstance(error, (ServerChanged, ConfigError)):  # the tables may be being replaced
+                        continue
+                    self.trouble = str(error)
+                    raise
+            assert self.head is not None, "the client has attached"
+            if head.run == self.head.run:
+                self.revision = max(self.revision, rows[-1][0])
+                return rows
+            if is_commit:  # the next run was judged without this revision
+                raise Indeterminate(f"the database {self.url.shown} got a new server during the commit")
+        raise Unreachable(self.trouble or f"the database {self.url.shown} is unavailable: it leads to changing servers")
+
+    async def _try_to_attach(self) -> QuorateError | None:
+        first, longest = PAUSE_SECONDS
+        waited = time.monotonic() - self._attached_at
+        self._pause = 0.0 if waited > 2 * longest else min(max(2 * self._pause, first), longest)
+        await asyncio.sleep(self._pause - waited)
+        try:
+            self._accept(await self._read_head())
+        except QuorateError as error:
+            self.trouble = str(error)
+            return error
+        finally:
+            self._attached_at = time.monotonic()
+        return None
+
+    async def _read_head(self) -> Head:
+        try:
+            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+        except ConfigError as error:
+            if self.head is not None:  # new tables would get in the way of a restore
+                raise Unreachable(f"{error}; restore its tables, or restart this process to create new ones") from None
+            await self._create()
+            rows = await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+        fields = json.loads(rows[0][0])
+        return Head._make(fields[name] for name in Head._fields)
+
+    async def _create(self) -> None:
+        try:
+            await self.database.fetch(create_statement(self.url.max_lease))
+        except AccessDenied as error:
+            advice = "the first client creates the tables, and needs USAGE and CREATE on the schema {schema}"
+            raise AccessDenied(f"{error}; {self.database.expand(advice)}") from None
+        except (ConfigError, Rejected) as error:
+            try:  # above READ COMMITTED, the statement misses the tables of another client
+                await self.database.fetch(_ATTACH, self.url.schema, self.revision)
+            except ConfigError:
+                raise error from None
+
+    def _accept(self, head: Head) -> None:
+        former, self._is_attached, self.trouble = self.head, True, ""
+        if former is not None and former.run == head.run:
+            return
+        has_lost = False
+        if former is None or (former.era, former.channel) != (head.era, head.channel):
+            self.withheld_until = time.monotonic() + head.withheld_ms / 1000
+            if former is not None:
+                is_next = (former.era, former.channel) == (head.former_era, head.channel)
+                has_lost = not is_next or self.revision > head.former_end
+            if head.withheld_ms:
+                _log.warning(
+                    "the database %s %s. Watches start over, and no lock or slot gets a new holder for %.0f s",
+                    self.url.shown,
+                    "went back in time" if has_lost else "may have gone back in time, as after a failover or a restore",
+                    head.withheld_ms / 1000,
+                )
+        self.head, self.revision = head, max(self.revision, head.era)
+        self._follow(has_lost)

@@ -1,0 +1,482 @@
+"""The tables of the coordination service, and the routines through which clients use them.
+
+**Revisions are in commit order.** Every change locks the only row of ``quorate_kv_head``, and takes the revision after
+the last one in ``quorate_kv_history``. A snapshot that has a revision therefore has all earlier ones. The head is only
+locked, not changed, so a long transaction that holds back vacuum leaves no old versions of it to step over.
+
+**Writes are procedures that commit by themselves.** A plain statement commits only when the client's Sync message
+arrives, so a client that is paused before the end of its request would keep the head locked.
+
+**An era** is a stretch of revisions in which no commit can have been lost. It is named by its first revision, and ends
+when the *place* of the tables changes, or a client knows a later revision than they have.
+
+Each routine takes the *run* that its caller knows and the highest revision that it has seen; see `channel.py`. The
+first column of its last row is a revision that the caller has seen from then on.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
+
+__all__ = ["HISTORY_BYTES", "create_statement"]
+
+HISTORY_BYTES: Final = 16 << 20
+"""The size of the history, if a change counts as its key, its old and its new value, and 200 bytes."""
+
+# Free space keeps the new version of a row in its page, so that no index is written. Truncation would lock a table.
+_TABLES: Final = """
+CREATE TABLE {schema}.quorate_kv_head (
+    version integer PRIMARY KEY,
+    max_lease_ms integer NOT NULL,
+    history_bytes bigint NOT NULL,
+    channel text NOT NULL,
+    place text NOT NULL,
+    era bigint NOT NULL DEFAULT 1,
+    era_began timestamptz NOT NULL DEFAULT now(),
+    former_era bigint NOT NULL DEFAULT 0,
+    former_end bigint NOT NULL DEFAULT 0,
+    withheld_ms integer NOT NULL DEFAULT 0,
+    oldest bigint NOT NULL DEFAULT 1
+) WITH (vacuum_truncate = off);
+
+CREATE TABLE {schema}.quorate_kv_rows (
+    key bytea PRIMARY KEY,
+    value bytea NOT NULL,
+    created bigint NOT NULL,
+    modified bigint NOT NULL,
+    version bigint NOT NULL,
+    session bigint NOT NULL
+) WITH (fillfactor = 70, vacuum_truncate = off);
+CREATE INDEX quorate_kv_rows_owned ON {schema}.quorate_kv_rows (session) WHERE session <> 0;
+
+CREATE TABLE {schema}.quorate_kv_history (
+    revision bigint,
+    total_bytes bigint,
+    key bytea,
+    value bytea,
+    created bigint,
+    version bigint,
+    session bigint,
+    old_value bytea,
+    old_modified bigint,
+    old_session bigint,
+    PRIMARY KEY (revision, total_bytes)
+) WITH (vacuum_truncate = off);
+
+CREATE TABLE {schema}.quorate_kv_sessions (
+    session bigint PRIMARY KEY,
+    ttl_ms integer NOT NULL,
+    renewals bigint NOT NULL,
+    label text NOT NULL
+) WITH (fillfactor = 20, vacuum_truncate = off);
+"""
+
+_FIRST_ROWS: Final = """
+INSERT INTO {schema}.quorate_kv_head VALUES (
+    1, {max_lease_ms}, {history_bytes}, 'quorate_' || replace(gen_random_uuid()::text, '-', ''),
+    {schema}.quorate_kv_place()
+);
+INSERT INTO {schema}.quorate_kv_history VALUES (1, 0);
+"""
+
+_DATABASE: Final = "(SELECT oid FROM pg_database WHERE datname = current_database())"
+_RUN: Final = f"""concat_ws(
+        '/', extract(epoch FROM pg_postmaster_start_time()), {_DATABASE}, h.tableoid, h.version, h.era
+    )"""
+
+# Fills _head, _revision and _total. The second query must begin after the lock is granted.
+_CHECK: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE _run = {run} {lock};
+    SELECT l.revision, l.total_bytes INTO _revision, _total FROM {schema}.quorate_kv_history l
+    ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
+    IF _head.version IS NULL OR _revision IS NULL OR _revision < _seen THEN
+        RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
+    END IF;"""
+
+_ERAS: Final = """
+-- Changes with a promotion, a point-in-time recovery and a restored dump, but not with a restart. All roles must get
+-- the same answer, whatever their rights are. If the server hides its timeline, each restart counts as a new one.
+CREATE FUNCTION {schema}.quorate_kv_place() RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    _tables text := concat_ws('/', {database}, '{schema}.quorate_kv_head'::regclass::oid);
+BEGIN
+    RETURN concat_ws(
+        '/', _tables, (SELECT system_identifier FROM pg_control_system()),
+        left(pg_walfile_name(pg_current_wal_lsn()), 8)
+    );
+EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
+    RETURN concat_ws('/', _tables, extract(epoch FROM pg_postmaster_start_time()));
+END $$;
+
+-- Begins an era above all revisions that may have been lost. Operators call it after a restore that the place misses.
+-- While the revisions are ahead of the clock, the last term keeps two restores of one backup apart.
+CREATE PROCEDURE {schema}.quorate_kv_restored(_seen bigint DEFAULT 0) LANGUAGE plpgsql AS $$
+DECLARE
+    _end bigint;
+    _era bigint;
+    _now numeric := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+    {durably}
+    PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;
+    SELECT max(revision) INTO _end FROM {schema}.quorate_kv_history;
+    UPDATE {schema}.quorate_kv_head SET
+        era = greatest(
+            _now, greatest(_end, _seen) + 4294967296 + greatest(_now - extract(epoch FROM era_began) * 1000000, 0) / 16
+        ),
+        era_began = clock_timestamp(), former_era = era, former_end = _end, withheld_ms = max_lease_ms,
+        place = {schema}.quorate_kv_place()
+    RETURNING era INTO _era;
+    UPDATE {schema}.quorate_kv_head SET oldest = _era;
+    DELETE FROM {schema}.quorate_kv_history;
+    INSERT INTO {schema}.quorate_kv_history VALUES (_era, 0);
+END $$;
+
+-- Returns the head as JSON, with the run. It writes only if it has to begin an era.
+CREATE PROCEDURE {schema}.quorate_kv_attach(INOUT _result text, _schema text, _seen bigint) LANGUAGE plpgsql AS $$
+DECLARE
+    _is_locked boolean := false;
+BEGIN
+    {read_committed}
+    IF '"' || _schema || '"' <> '{schema}' THEN
+        RAISE 'its schema was renamed' USING ERRCODE = 'QR002';
+    ELSIF pg_is_in_recovery() THEN
+        RAISE 'it is a standby, whose state may be outdated' USING ERRCODE = 'read_only_sql_transaction';
+    ELSIF EXISTS (SELECT FROM {schema}.quorate_kv_head WHERE version <> 1) THEN
+        RAISE 'its tables are of a later version; upgrade Quorate' USING ERRCODE = 'QR001';
+    ELSIF 4 <> (  -- pg_restore creates the key of a table after its rows
+        SELECT count(*) FROM pg_index WHERE indisprimary AND indrelid IN (
+            SELECT to_regclass('{schema}.quorate_kv_' || name)
+            FROM unnest(ARRAY['head', 'rows', 'history', 'sessions']) name
+        )
+    ) OR NOT EXISTS (SELECT FROM {schema}.quorate_kv_head) OR NOT EXISTS (SELECT FROM {schema}.quorate_kv_history) THEN
+        RAISE 'its tables are incomplete, as during pg_restore; let the restore finish'
+        USING ERRCODE = 'object_not_in_prerequisite_state';
+    END IF;
+    WHILE (SELECT place FROM {schema}.quorate_kv_head) <> {schema}.quorate_kv_place()
+        OR (SELECT max(revision) FROM {schema}.quorate_kv_history) < _seen
+    LOOP
+        IF _is_locked THEN
+            CALL {schema}.quorate_kv_restored(_seen);
+            EXIT;
+        ELSIF NOT has_table_privilege('{schema}.quorate_kv_head', 'UPDATE') THEN
+            RAISE 'it may have gone back in time, and waits for a client that may write'
+            USING ERRCODE = 'object_not_in_prerequisite_state';
+        END IF;
+        {durably}
+        PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;  -- and look again, because another client may be faster
+        _is_locked := true;
+    END LOOP;
+    SELECT to_jsonb(h) || jsonb_build_object('run', {run}, 'server_version', current_setting('server_version'))
+    INTO _result FROM {schema}.quorate_kv_head h;
+    COMMIT;
+END $$;
+"""
+
+# A stable function reads one snapshot. The last row of each has no key, and the revision of the others.
+_READS: Final = """
+CREATE FUNCTION {schema}.quorate_kv_get(_run text, _seen bigint, _keys bytea[]) {reads}
+BEGIN
+    {check}
+    RETURN QUERY SELECT r.* FROM unnest(_keys) k (key), LATERAL (
+        SELECT r.modified, r.key, r.value, r.created, r.version, r.session FROM {schema}.quorate_kv_rows r
+        WHERE r.key = k.key LIMIT 1
+    ) r;
+    modified := _revision;
+    RETURN NEXT;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_kv_range(
+    _run text, _seen bigint, _start bytea, _end bytea, _limit bigint, _keys_only boolean
+) {reads}
+BEGIN
+    {check}
+    RETURN QUERY
+    SELECT r.modified, r.key, CASE WHEN _keys_only THEN '' ELSE r.value END, r.created, r.version, r.session
+    FROM {schema}.quorate_kv_rows r WHERE r.key >= _start AND r.key < _end ORDER BY r.key LIMIT _limit;
+    modified := _revision;
+    RETURN NEXT;
+END $$;
+
+-- Returns a range as it was at a revision, or as it is now if the history does not reach that revision.
+CREATE FUNCTION {schema}.quorate_kv_range_at(_run text, _seen bigint, _start bytea, _end bytea, _at bigint) {reads}
+BEGIN
+    {check}
+    IF _at NOT BETWEEN _head.oldest AND _revision THEN
+        _at := _revision;
+    END IF;
+    RETURN QUERY SELECT r.modified, r.key, r.value, r.created, r.version, r.session FROM {schema}.quorate_kv_rows r
+    WHERE r.key >= _start AND r.key < _end AND r.modified <= _at
+    UNION ALL SELECT l.old_modified, l.key, l.old_value, l.created, l.version - 1, l.old_session
+    FROM {schema}.quorate_kv_history l
+    WHERE l.revision > _at AND l.key >= _start AND l.key < _end AND l.old_modified <= _at;
+    modified := _at;
+    RETURN NEXT;
+END $$;
+
+-- Returns about a megabyte of the changes of ranges after a revision, in whole revisions. In the last row, `created` is
+-- the oldest revision after which the history is complete, and `version` the current revision.
+CREATE FUNCTION {schema}.quorate_kv_changes(_run text, _seen bigint, _after bigint, _starts bytea[], _ends bytea[])
+{reads}
+    _change {schema}.quorate_kv_history;
+    _bytes bigint := 0;
+    _complete bigint;
+BEGIN
+    {check}
+    FOR _change IN
+        SELECT * FROM {schema}.quorate_kv_history l WHERE l.revision > greatest(_after, _head.oldest)
+            AND EXISTS (SELECT FROM unnest(_starts, _ends) s (low, high) WHERE l.key >= low AND l.key < high OFFSET 0)
+        ORDER BY l.revision, l.total_bytes
+    LOOP
+        IF _bytes > 1000000 AND _change.revision > modified THEN
+            _complete := modified;
+            EXIT;
+        END IF;
+        modified := _change.revision;
+        key := _change.key;
+        IF _change.value IS NOT NULL THEN
+            value := _change.value;
+            created := _change.created;
+            version := _change.version;
+            session := _change.session;
+        ELSE
+            value := _change.old_value;
+            created := 0;
+            version := 0;
+            session := _change.old_session;
+        END IF;
+        _bytes := _bytes + 50 + length(key) + length(value);
+        RETURN NEXT;
+    END LOOP;
+    RETURN QUERY SELECT coalesce(_complete, _revision), NULL::bytea, NULL::bytea, _head.oldest, _revision, 0::bigint;
+END $$;
+"""
+
+_WRITES: Final = """
+-- Writes keys at a revision, while the head is locked. NULL deletes a key. Returns the creation revision and the
+-- version of each key. The notification has the revision and `_hint`.
+CREATE FUNCTION {schema}.quorate_kv_apply(
+    _head {schema}.quorate_kv_head, _revision bigint, _total bigint, _keys bytea[], _values bytea[], _owners bigint[],
+    _hint text
+) RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE
+    _old record;
+    _value bytea;
+    _created bigint;
+    _version bigint;
+    _numbers bigint[] := '{}';
+    _before bigint := _total;
+    _oldest bigint;
+BEGIN
+    FOR _at IN 1 .. cardinality(_keys) LOOP
+        _value := _values[_at];
+        SELECT r.ctid AS place, r.* INTO _old FROM {schema}.quorate_kv_rows r WHERE r.key = _keys[_at];
+        _created := coalesce(_old.created, _revision);
+        _version := coalesce(_old.version, 0) + 1;
+        _numbers := _numbers || _created || _version;
+        IF NOT FOUND THEN
+            CONTINUE WHEN _value IS NULL;
+            INSERT INTO {schema}.quorate_kv_rows VALUES (_keys[_at], _value, _revision, _revision, 1, _owners[_at]);
+        ELSIF _value IS NULL THEN
+            DELETE FROM {schema}.quorate_kv_rows WHERE ctid = _old.place;
+        ELSE
+            UPDATE {schema}.quorate_kv_rows
+            SET value = _value, modified = _revision, version = _version, session = _owners[_at]
+            WHERE ctid = _old.place;
+        END IF;
+        _total := _total + 200 + length(_keys[_at]) + coalesce(length(_value), 0) + coalesce(length(_old.value), 0);
+        INSERT INTO {schema}.quorate_kv_history VALUES (
+            _revision, _total, _keys[_at], _value, _created, _version, _owners[_at], _old.value, _old.modified,
+            _old.session
+        );
+    END LOOP;
+    IF _total = _before THEN
+        INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
+    ELSIF _total * 64 / _head.history_bytes > _before * 64 / _head.history_bytes THEN
+        -- The lower bounds skip the rows that vacuum has not removed yet.
+        SELECT revision - 1 INTO _oldest FROM {schema}.quorate_kv_history
+        WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
+        IF _oldest > _head.oldest THEN
+            DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
+            UPDATE {schema}.quorate_kv_head SET oldest = _oldest;
+        END IF;
+    END IF;
+    -- A listener that stops reading lets the queue grow, and a full queue would refuse commits. Watches also poll.
+    IF _hint IS NOT NULL AND pg_notification_queue_usage() < 0.1 THEN
+        PERFORM pg_notify(_head.channel, _revision || ' ' || _hint);
+    END IF;
+    RETURN _numbers;
+END $$;
+
+-- `_numbers` is NULL if the session has ended or a guard fails, and empty if the session does not own all `_reserved`.
+CREATE FUNCTION {schema}.quorate_kv_write(
+    _run text, _seen bigint, _session bigint, _guards bytea[], _guard_revisions bigint[], _reserved bytea[],
+    _keys bytea[], _values bytea[], _owners bigint[], _hint text, _start bytea, _end bytea,
+    OUT _revision bigint, OUT _numbers bigint[], OUT _seen_keys bytea[], OUT _seen_values bytea[],
+    OUT _seen_numbers bigint[]
+) {settings} AS $$
+DECLARE
+    _head {schema}.quorate_kv_head;
+    _total bigint;
+BEGIN
+    {check_locked}
+    PERFORM FROM {schema}.quorate_kv_sessions WHERE session = _session AND NOT EXISTS (
+        SELECT FROM unnest(_guards, _guard_revisions) g (key, modified)
+        WHERE g.modified <> coalesce((SELECT r.modified FROM {schema}.quorate_kv_rows r WHERE r.key = g.key), 0)
+    );
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    IF _reserved IS NOT NULL THEN
+        IF cardinality(_reserved) > (
+            SELECT count(*) FROM {schema}.quorate_kv_rows WHERE key = ANY (_reserved) AND session = _session
+        ) THEN
+            _numbers := '{}';
+            RETURN;
+        END IF;
+    END IF;
+    _revision := _revision + 1;
+    _numbers := {schema}.quorate_kv_apply(_head, _revision, _total, _keys, _values, _owners, _hint);
+    IF _start IS NOT NULL THEN
+        SELECT array_agg(key), array_agg(value), array_agg(ARRAY[created, modified, version, session])
+        INTO _seen_keys, _seen_values, _seen_numbers FROM {schema}.quorate_kv_rows WHERE key >= _start AND key < _end;
+    END IF;
+END $$;
+
+-- A refused commit has locked the head too, so it also waits until a synchronous standby has all that it has seen.
+CREATE PROCEDURE {schema}.quorate_kv_commit(
+    _run text, _seen bigint, _session bigint, _guards bytea[], _guard_revisions bigint[], _reserved bytea[],
+    _keys bytea[], _values bytea[], _owners bigint[], _hint text, _start bytea, _end bytea,
+    INOUT _revision bigint, INOUT _numbers bigint[], INOUT _seen_keys bytea[], INOUT _seen_values bytea[],
+    INOUT _seen_numbers bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    _result record;
+BEGIN
+    {read_committed}
+    {durably}
+    _result := {schema}.quorate_kv_write(
+        _run, _seen, _session, _guards, _guard_revisions, _reserved, _keys, _values, _owners, _hint, _start, _end
+    );
+    _revision := _result._revision;
+    _numbers := _result._numbers;
+    _seen_keys := _result._seen_keys;
+    _seen_values := _result._seen_values;
+    _seen_numbers := _result._seen_numbers;
+    COMMIT;
+END $$;
+"""
+
+_SESSIONS: Final = """
+CREATE FUNCTION {schema}.quorate_kv_revision(_run text, _seen bigint) RETURNS bigint STABLE {settings} AS $$
+DECLARE
+    _head {schema}.quorate_kv_head;
+    _revision bigint;
+    _total bigint;
+BEGIN
+    {check}
+    RETURN _revision;
+END $$;
+
+CREATE PROCEDURE {schema}.quorate_kv_open(
+    _run text, _seen bigint, _session bigint, _ttl_ms integer, _label text, INOUT _revision bigint,
+    INOUT _max_lease_ms integer
+) LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    {durably}
+    _revision := {schema}.quorate_kv_revision(_run, _seen);
+    SELECT max_lease_ms INTO _max_lease_ms FROM {schema}.quorate_kv_head;
+    IF _ttl_ms <= _max_lease_ms THEN
+        INSERT INTO {schema}.quorate_kv_sessions VALUES (_session, _ttl_ms, 0, _label);
+    END IF;
+    COMMIT;
+END $$;
+
+-- Renews sessions, and returns all sessions with their renewals and leases. With no session to renew, it only reads.
+CREATE PROCEDURE {schema}.quorate_kv_renew(
+    _run text, _seen bigint, _own bigint[], INOUT _revision bigint, INOUT _sessions bigint[]
+) LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    _revision := {schema}.quorate_kv_revision(_run, _seen);
+    IF _own <> '{}' THEN
+        {durably}
+        UPDATE {schema}.quorate_kv_sessions SET renewals = renewals + 1 WHERE session = ANY (_own);
+    END IF;
+    _sessions := ARRAY(SELECT ARRAY[session, renewals, ttl_ms] FROM {schema}.quorate_kv_sessions);
+    COMMIT;
+END $$;
+
+CREATE FUNCTION {schema}.quorate_kv_remove(
+    _run text, _seen bigint, _session bigint, _renewals bigint, OUT _revision bigint
+) {settings} AS $$
+DECLARE
+    _head {schema}.quorate_kv_head;
+    _total bigint;
+    _keys bytea[];
+BEGIN
+    {check_locked}
+    DELETE FROM {schema}.quorate_kv_sessions WHERE session = _session AND renewals = coalesce(_renewals, renewals);
+    IF FOUND THEN
+        _keys := ARRAY(SELECT key FROM {schema}.quorate_kv_rows WHERE session = _session AND session <> 0);
+        _revision := _revision + 1;
+        PERFORM {schema}.quorate_kv_apply(_head, _revision, _total, _keys, NULL, NULL, '');
+    END IF;
+END $$;
+
+-- Ends a session and deletes its keys. With `_renewals`, it does so only if the session has not been renewed since.
+CREATE PROCEDURE {schema}.quorate_kv_end(
+    _run text, _seen bigint, _session bigint, _renewals bigint, INOUT _revision bigint
+) LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    {durably}
+    _revision := {schema}.quorate_kv_remove(_run, _seen, _session, _renewals);
+    COMMIT;
+END $$;
+
+-- Records for later clients how long grants are still withheld, by the caller's clock.
+CREATE PROCEDURE {schema}.quorate_kv_count_down(_run text, _seen bigint, _left_ms integer, INOUT _revision bigint)
+LANGUAGE plpgsql AS $$
+BEGIN
+    {read_committed}
+    {durably}
+    PERFORM FROM {schema}.quorate_kv_head FOR UPDATE;
+    _revision := {schema}.quorate_kv_revision(_run, _seen);
+    UPDATE {schema}.quorate_kv_head SET withheld_ms = _left_ms WHERE withheld_ms > _left_ms;
+    COMMIT;
+END $$;
+"""
+
+_READ_HEADER: Final = """
+RETURNS TABLE (modified bigint, key bytea, value bytea, created bigint, version bigint, session bigint)
+STABLE {settings} AS $$
+DECLARE
+    _head {schema}.quorate_kv_head;
+    _revision bigint;
+    _total bigint;"""
+
+
+def create_statement(max_lease: float) -> str:
+    """Return one statement that creates what is missing. It also gives routines the name of a renamed schema."""
+    routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
+    body = f"""
+        IF NOT {has_table("quorate_kv_head")} THEN
+            {CREATE_SCHEMA}{_TABLES}{routines}{_FIRST_ROWS}
+        ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
+            {routines}
+        END IF;
+    """
+    for placeholder, text in (
+        ("{reads}", _READ_HEADER),
+        ("{check}", _CHECK.replace("{lock}", "")),
+        ("{check_locked}", _CHECK.replace("{lock}", "FOR UPDATE OF h")),
+        ("{run}", _RUN),
+        ("{database}", _DATABASE),
+        ("{max_lease_ms}", str(round(max_lease * 1000))),
+        ("{history_bytes}", str(HISTORY_BYTES)),
+    ):
+        body = body.replace(placeholder, text)
+    return exclusively(body)

@@ -1,0 +1,93 @@
+"""PostgreSQL as a service: connects the parts of this package.
+
+All sessions of a client (`session.py`) share one thread (`thread.py`), a few connections (`channel.py`) and one reader
+of changes (`watch.py`). `leases.py` keeps them alive and ends those of dead clients. `schema.py` has the tables.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from quorate.backends.layout import Layout
+from quorate.backends.postgres.channel import Channel
+from quorate.backends.postgres.leases import TTL_MIN, Keeper
+from quorate.backends.postgres.session import VALUE_BYTES_MAX, PostgresSession
+from quorate.backends.postgres.thread import LoopThread
+from quorate.backends.postgres.watch import Watcher
+from quorate.backends.reply import Reply, settled
+from quorate.backends.service import Session, Use
+from quorate.backends.urls import ServiceUrl
+from quorate.client.capabilities import Capabilities
+from quorate.postgres.url import DatabaseUrl
+
+__all__ = ["Postgres"]
+
+
+@final
+class Postgres:
+    """See :class:`~quorate.backends.service.Service`."""
+
+    revisions_go_back = False
+    reads_in_session = False
+    page_rows = 0
+    min_ttl = TTL_MIN
+
+    def __init__(self, url: ServiceUrl, database: DatabaseUrl) -> None:
+        self.database: Final = database
+        self.capabilities = Capabilities(
+            service="postgresql", exactly_once=True, watch="every", version=True, transaction_operations=128,
+            value_max=VALUE_BYTES_MAX, ttl_range=(TTL_MIN, database.max_lease), keepalive="thread",
+            same_host_exit=False,
+        )  # fmt: skip
+        self._addresses = url.addresses
+        self._layout = Layout(url.namespace.encode())
+        self._thread = thread = LoopThread(self._finish)
+        self._channel = channel = Channel(database, self._follow)
+        self._watcher = watcher = Watcher(thread, channel)
+        self._keeper = Keeper(thread, channel, watcher.catch_up, watcher.end_all)
+
+    @property
+    def trouble(self) -> str:
+        return self._channel.trouble
+
+    @property
+    def withheld_seconds(self) -> float:
+        """How long no lock or slot gets a new holder, because the database may have forgotten one."""
+        return max(self._channel.withheld_until - time.monotonic(), 0.0)
+
+    def _follow(self, has_lost: bool) -> None:
+        head = self._channel.head
+        assert head is not None, "the client has attached"
+        self.capabilities = dataclasses.replace(self.capabilities, ttl_range=(TTL_MIN, head.max_lease_ms / 1000))
+        self._keeper.follow(has_lost)
+        self._watcher.follow()
+
+    def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
+        return self._thread.ask(self._open, ttl, label, report, use)
+
+    async def _open(self, ttl: float, label: str, report: Callable[[str], None], use: Use) -> Session:
+        lease = await self._keeper.open(ttl, label, report, has_row=use is not Use.READING)
+        mark = self._layout.mark(lease.id)
+        return PostgresSession(lease, use, mark, self._thread, self._channel, self._keeper, self._watcher)
+
+    def status(self) -> Reply[dict[str, Any]]:
+        head = self._channel.head
+        return settled(
+            {
+                "service": "postgresql",
+                "version": "" if head is None else head.server_version.partition(" ")[0],
+                "servers": self._addresses or [self.database.shown],
+                "connected": self._keeper.is_connected,
+                "withheld_seconds": round(self.withheld_seconds, 1),
+            }
+        )
+
+    def close(self) -> None:
+        self._thread.close()
+
+    def _finish(self) -> None:
+        self._watcher.end_all()
+        self._channel.database.close()

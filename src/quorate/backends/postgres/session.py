@@ -1,0 +1,161 @@
+"""Reads, transactions and watches in one session of PostgreSQL. Methods may be called from any thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, final
+
+from quorate.backends.postgres.channel import Channel
+from quorate.backends.postgres.leases import Keeper, Lease
+from quorate.backends.postgres.thread import LoopThread
+from quorate.backends.postgres.watch import NO_END, Watch, Watcher, hint_of, row_of
+from quorate.backends.reply import Reply
+from quorate.backends.service import Committed, Feed, Found, KeyReserved, KeyRow, Use, Write
+from quorate.errors import Indeterminate, LimitExceeded, SessionLost
+
+__all__ = ["VALUE_BYTES_MAX", "PostgresSession"]
+
+VALUE_BYTES_MAX: Final = 1 << 20
+
+_GET: Final = "SELECT * FROM {schema}.quorate_kv_get($1, $2, $3)"
+_RANGE: Final = "SELECT * FROM {schema}.quorate_kv_range($1, $2, $3, $4, $5, $6)"
+_COMMIT: Final = (
+    "CALL {schema}.quorate_kv_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL, NULL, NULL, NULL, NULL)"
+)
+
+
+@final
+class PostgresSession:
+    """See :class:`~quorate.backends.service.Session`. Every read is fresh, because only the primary answers."""
+
+    def __init__(
+        self,
+        lease: Lease,
+        use: Use,
+        mark: bytes,
+        thread: LoopThread,
+        channel: Channel,
+        keeper: Keeper,
+        watcher: Watcher,
+    ) -> None:
+        self.id: Final = lease.id
+        self.ttl: Final = lease.ttl
+        self.soon: Final = thread.soon
+        self._lease = lease
+        self._use = use
+        self._mark = mark
+        self._thread = thread
+        self._channel = channel
+        self._keeper = keeper
+        self._watcher = watcher
+        self._closed: Reply[None] | None = None
+
+    @property
+    def deadline(self) -> float:
+        return self._lease.deadline
+
+    def withholds_grants(self) -> bool:
+        """See :class:`~quorate.backends.service.Session`."""
+        return time.monotonic() < self._channel.withheld_until
+
+    def _check_alive(self) -> None:
+        if self._lease.is_over:
+            raise SessionLost("the session has ended", outcome=Indeterminate("it may have been applied"))
+
+    def close(self) -> Reply[None]:
+        if self._closed is None:
+            self._lease.is_over = True
+            closed = self._closed = Reply()
+            self._thread.ask(self._keeper.close, self._lease).then(lambda _: closed.set(None))
+        return self._closed
+
+    # Reading
+
+    def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
+        return self._thread.ask(self._get, keys)
+
+    async def _get(self, keys: Sequence[bytes]) -> Found:
+        found = await self._read(_GET, list(keys))
+        rows = {row.key: row for row in found.rows}
+        return Found([rows.get(key) or KeyRow(key) for key in keys], found.revision)
+
+    def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
+        return self._thread.ask(self._range, start, end or NO_END, limit, keys_only)
+
+    def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
+        return self.range(start, end, limit=limit, fresh=True, keys_only=True)
+
+    async def _range(self, start: bytes, end: bytes, limit: int, keys_only: bool) -> Found:
+        rows, revision, _ = await self._read(_RANGE, start, end, limit + 1 if limit else None, keys_only)
+        return Found(rows[: limit or None], revision, 0 < limit < len(rows))
+
+    async def _read(self, query: str, *values: object) -> Found:
+        def arguments() -> tuple[object, ...]:
+            self._check_alive()
+            return values
+
+        *records, last = await self._channel.fetch(query, arguments)
+        return Found(list(map(row_of, records)), last[0])
+
+    # Writing
+
+    def commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+    ) -> Reply[Committed]:
+        return self._thread.ask(self._commit, expected, writes, look)
+
+    async def _commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
+    ) -> Committed:
+        keys, values = [write.key for write in writes], [write.value for write in writes]
+        if (size := max(map(len, filter(None, values)), default=0)) > VALUE_BYTES_MAX:
+            raise LimitExceeded(f"a value of {size} bytes is too large for PostgreSQL: the limit is {VALUE_BYTES_MAX}")
+        owners = [self.id if write.owned else 0 for write in writes]
+        guards = [row.key for row in expected], [row.mod_revision for row in expected]
+        hint = hint_of([key for key in keys if key != self._mark])
+
+        def arguments() -> tuple[object, ...]:
+            self._check_alive()
+            reserved = None
+            if self._use is Use.PRIVATE and self.withholds_grants():  # a forgotten session may rely on these keys
+                reserved = [write.key for write in writes if write.owned and not write.unique]
+            return self.id, *guards, reserved, keys, values, owners, hint, *(look or (None, None))
+
+        [(revision, numbers, *seen)] = await self._channel.fetch(_COMMIT, arguments, is_commit=True)
+        if numbers is None:
+            return Committed(0)
+        if writes and not numbers:
+            raise KeyReserved(
+                f"the database {self._channel.url.shown} may have gone back in time, so keys get no new owner for "
+                f"another {max(self._channel.withheld_until - time.monotonic(), 1):.0f} s"
+            )
+        if hint is not None:
+            self._watcher.announce(revision, hint)
+        written = zip(keys, values, numbers[::2], numbers[1::2], owners, strict=True)
+        rows = tuple(
+            KeyRow(key) if value is None else KeyRow(key, value, created, revision, version, owner)
+            for key, value, created, version, owner in written
+        )
+        if look is None:
+            return Committed(revision, rows)
+        columns = zip(*(column or () for column in seen), strict=True)
+        return Committed(revision, rows, tuple(KeyRow(key, value, *rest) for key, value, rest in columns))
+
+    # Watching
+
+    def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
+        watch = Watch(start, end or NO_END, after, feed, self._lease)
+
+        async def add() -> None:
+            self._check_alive()
+            self._watcher.add(watch)
+
+        async def remove() -> None:
+            self._watcher.remove(watch)
+
+        def stop() -> None:
+            self._thread.ask(remove)
+
+        self._thread.ask(add).then(lambda added: added.error is None or feed.ended())
+        return stop

@@ -1,0 +1,159 @@
+"""The thread in which a client uses asyncpg. It renews sessions while the program's own event loop is busy."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import contextlib
+import contextvars
+import logging
+import sys
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeVar, final
+
+from quorate.backends.reply import Reply
+from quorate.engine.slot import Slot
+from quorate.errors import ConnectionLost, Rejected
+
+__all__ = ["LoopThread", "wait_until_set"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("quorate.backends")
+
+
+async def wait_until_set(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait for an event for at most this long, and clear it."""
+    if not event.is_set():
+        alarm = None if seconds is None else asyncio.get_running_loop().call_later(seconds, event.set)
+        await event.wait()
+        if alarm is not None:
+            alarm.cancel()
+    event.clear()
+
+
+@final
+class LoopThread:
+    """An event loop in a daemon thread that starts at first use. It calls ``finish`` when it is closed.
+
+    Methods may be called from any thread. They take no lock, because signal handlers and ``__del__`` call them.
+    """
+
+    def __init__(self, finish: Callable[[], None]) -> None:
+        self._finish = finish
+        self._starts = Slot(True)  # taken by the caller that starts the thread
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._calls: deque[Callable[[], Any]] = deque()
+        self._context = contextvars.Context()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_closed = False
+        # gevent turns threads into greenlets, which cannot run a second event loop. So the loop gets a native thread,
+        # and all that it reports returns to the greenlets of this one.
+        monkey: Any = sys.modules.get("gevent.monkey")
+        is_patched = monkey is not None and monkey.is_module_patched("threading")
+        self._hub: Any = sys.modules["gevent"].get_hub() if is_patched else None
+
+    def soon(self, call: Callable[[], Any]) -> None:
+        """Run a callback where replies are settled."""
+        if self._hub is None:
+            self.call(call)
+        else:
+            self.deliver(call)
+
+    def deliver(self, call: Callable[..., Any], *arguments: Any) -> None:
+        """Settle a reply, or call back a feed or a session. The calls keep their order."""
+        if self._hub is None:
+            call(*arguments)
+        else:
+            self._hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, call, *arguments)
+
+    def call(self, call: Callable[[], Any]) -> None:
+        """Run a callback in the loop. After :meth:`close` it may run in this thread."""
+        self._calls.append(call)
+        if self._is_closed:
+            self._make_calls()
+        elif self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended, after its last calls
+                self._loop.call_soon_threadsafe(self._make_calls, context=self._context)
+        elif self._starts.take():
+            if self._hub is None:
+                threading.Thread(target=self._work, name="quorate-postgres", daemon=True).start()
+            else:
+                sys.modules["gevent.monkey"].get_original(_thread.__name__, "start_new_thread")(self._work, ())
+
+    def ask(self, work: Callable[..., Awaitable[T]], *arguments: Any) -> Reply[T]:
+        """Run a coroutine function in the loop, and return its result."""
+        reply: Reply[T] = Reply()
+
+        async def answer() -> None:
+            try:
+                value = await work(*arguments)
+            except asyncio.CancelledError:
+                self.deliver(reply.fail, ConnectionLost("the client was closed during the request"))
+            except Exception as error:
+                self.deliver(reply.fail, error)
+            else:
+                self.deliver(reply.set, value)
+
+        def begin() -> None:
+            if self._is_closed:
+                reply.fail(Rejected("the client is closed"))
+            else:
+                self.start(answer())
+
+        if self._loop is not None and asyncio._get_running_loop() is self._loop:
+            begin()
+        else:
+            self.call(begin)
+        return reply
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a task until it ends or the thread is closed. Only the loop's own thread may call this."""
+        assert self._loop is not None, "it runs in this loop"
+        task = self._loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def close(self) -> None:
+        """Cancel all tasks and end the thread, without waiting for it."""
+        was_closed, self._is_closed = self._is_closed, True
+        if self._loop is not None and not was_closed:  # otherwise the thread sees the flag before it runs the loop
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            _log.error("a background task of the client failed", exc_info=task.exception())
+
+    def _make_calls(self) -> None:
+        while True:
+            try:
+                call = self._calls.popleft()
+            except IndexError:
+                return
+            call()
+
+    def _work(self) -> None:
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            self._loop = loop
+            loop.call_soon(self._make_calls)
+            if not self._is_closed:
+                loop.run_forever()
+            ending = loop.create_task(self._end())
+            while not ending.done():  # a late request to stop may interrupt it
+                ending.add_done_callback(lambda _: loop.stop())
+                loop.run_forever()
+
+    async def _end(self) -> None:
+        self._make_calls()
+        await asyncio.sleep(0)  # a task that has not started could not fail its reply
+        self._finish()
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=0.1)
+        await asyncio.sleep(0)  # transports close their sockets in the next turn

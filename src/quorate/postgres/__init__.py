@@ -1,0 +1,9 @@
+"""What every user of PostgreSQL needs: the coordination service in `backends/postgres`, and the store of apps.
+
+::
+
+    url.py       a URL, and its form without credentials
+    pool.py      connections: several hosts, idle ones, and a server's limit; needs asyncpg
+    database.py  statements, time limits, and the meaning of each error; needs asyncpg
+    sql.py       pieces of SQL for the tables and routines of both
+"""

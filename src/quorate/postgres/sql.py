@@ -1,0 +1,61 @@
+"""Pieces of SQL that the tables of a store and those of the coordination service share.
+
+Functions keep their plans, also behind PgBouncer. A plan may be made while a table is empty and still be in use when it
+has millions of rows, so the settings and the form of each query leave the planner only the index.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["CREATE_SCHEMA", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "exclusively", "has_table"]
+
+OTHER_VERSION: Final = "QR001"
+OTHER_OWNER: Final = "QR002"
+OTHER_SERVER: Final = "QR003"
+
+# IF NOT EXISTS would need the right to create schemas even if this one exists.
+CREATE_SCHEMA: Final = """
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE '"' || nspname || '"' = '{schema}') THEN
+    CREATE SCHEMA {schema};
+END IF;
+"""
+
+_SETTINGS: Final = """LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off SET enable_seqscan = off
+    SET enable_bitmapscan = off SET enable_sort = off"""
+
+# After waiting for a lock, a procedure has to see what the holder committed, whatever the default of the database is.
+_READ_COMMITTED: Final = """IF current_setting('transaction_isolation') <> 'read committed' THEN
+        COMMIT;
+        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    END IF;"""
+
+# The commit waits for the disk, and the client sees the warning about a standby that has not confirmed it.
+_DURABLY: Final = """PERFORM set_config('lock_timeout', '5s', true), set_config('client_min_messages', 'warning', true);
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;"""
+
+
+def exclusively(body: str) -> str:
+    """Return one statement that runs ``body`` while no other process changes the schema. Clients start together.
+
+    Routines in ``body`` replace existing ones, and may use ``{settings}``, ``{read_committed}`` and ``{durably}``.
+    """
+    statement = (
+        f"DO $do$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('quorate'), hashtext('{{schema}}')); {body} END $do$"
+    )
+    for placeholder, text in (
+        ("{settings}", _SETTINGS),
+        ("{read_committed}", _READ_COMMITTED),
+        ("{durably}", _DURABLY),
+        ("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
+        ("CREATE PROCEDURE", "CREATE OR REPLACE PROCEDURE"),
+    ):
+        statement = statement.replace(placeholder, text)
+    return statement
+
+
+def has_table(name: str) -> str:
+    """Return the condition that the schema has a table."""
+    return f"""EXISTS (SELECT FROM pg_tables WHERE '"' || schemaname || '"' = '{{schema}}' AND tablename = '{name}')"""
