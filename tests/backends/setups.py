@@ -52,7 +52,7 @@ def installed(kind, *arguments, **options):
     """Return a server that is not started yet, or skip the test."""
     pytest.importorskip("asyncpg")
     if not Path(os.environ.get("QUORATE_SERVERS") or ".").exists():
-        pytest.skip("PostgreSQL is hidden with the other servers, because the directory QUORATE_SERVERS does not exist")
+        pytest.skip("PostgreSQL is not prepared: the directory QUORATE_SERVERS does not exist, which hides all servers")
     try:
         return kind(*arguments, **options)
     except Unsupported as reason:

@@ -46,7 +46,7 @@ class Proxy:
         with contextlib.closing(server):
             is_commit = False
             while data := await requests.read(1 << 16):
-                is_commit |= b"quorate_commit(" in data
+                is_commit |= b"_commit(" in data
                 if data.endswith(SYNC):
                     if is_commit and self.fault and b"anna" in data:
                         fault, self.fault = self.fault, None

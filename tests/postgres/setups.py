@@ -3,13 +3,37 @@
 import asyncio
 import contextlib
 import socket
+import subprocess
 
+import quorate
+from postgres.ledger import PATIENCE
 from postgres.proxy import Firewall
 
 
 def role_of(store):
     """Return the name of a limited role, which is also that of its schema."""
     return store.partition("schema=")[2].partition("&")[0]
+
+
+def connect(url):
+    return quorate.connect(url, timeout=PATIENCE)
+
+
+def vanish(client):
+    """Let a client fall silent without ending its sessions, as if its process were killed."""
+    client._core.backend.service.close()
+
+
+def dump(server, schema, path):
+    subprocess.run(
+        [server._programs / "pg_dump", "-Fc", f"--schema={schema}", f"--file={path}", server.url], check=True
+    )
+
+
+def restore(server, schema, path):
+    """Replace a schema by its dump."""
+    server.sql(f"DROP SCHEMA IF EXISTS {schema} CASCADE")
+    subprocess.run([server._programs / "pg_restore", f"--dbname={server.url}", path], check=True)
 
 
 @contextlib.contextmanager

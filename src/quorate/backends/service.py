@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from quorate.backends.reply import Reply
 from quorate.client.capabilities import Capabilities
-from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected
+from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected, Unsupported
 
 __all__ = [
     "DELETE_ROWS", "LAST_SECONDS", "REFUSED", "RESERVED_SECONDS", "RETRY_SECONDS", "Committed", "Feed", "Found",
@@ -49,7 +49,7 @@ class KeyReserved(NotHappened):
     """A key cannot get a new owner yet, because its last owner may not know that it has lost its session."""
 
 
-REFUSED: Final = (AccessDenied, Rejected, KeyReserved)
+REFUSED: Final = (AccessDenied, Rejected, KeyReserved, Unsupported)
 """Errors after which a request that is repeated at once would fail too. The request was not applied."""
 
 

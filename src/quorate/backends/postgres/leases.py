@@ -122,8 +122,9 @@ class Keeper:
                     break
             except Unreachable:  # a row without keys may be left, and expires
                 await asyncio.sleep(PAUSE_SECONDS)
+        self._report(is_connected=True)
         self._leases.add(lease)
-        self.is_connected = True
+        self._thread.deliver(report, "connected")  # which also ends the state that a lost session has left
         self._keeping = self._keeping or self._thread.start(self._keep())
         self._wake.set()
         return lease

@@ -1,0 +1,299 @@
+"""PostgreSQL as the only service, next to plain asyncpg, etcd, nodes and DBOS: `python -m bench postgres-alone`.
+
+All servers sync to one disk. The two sides of each ratio take turns, and the medians of the rounds are compared.
+
+    handover    needs --etcd PROGRAM and `pip install aetcd`; etcd has one member, as PostgreSQL has one server
+    workflows   are also compared with DBOS if that is installed
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import importlib
+import importlib.util
+import os
+import statistics
+import tempfile
+import time
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+
+import quorate.app as q
+from peers.durable.common import PATIENCE, free_port, process, python, until, when_ready
+from quorate import aio
+from quorate.app.admin.connection import open_admin
+from quorate.app.running import TTL_SECONDS
+from quorate.testing import PostgresServer, ProcessCluster
+
+CALLERS = 64
+WAITERS = 8
+SLOTS = 640
+"""For each of two components."""
+VALUE = b"v" * 100
+
+Operation = Callable[[int], Awaitable[object]]
+
+app = q.App("alone")
+
+
+@app.sharded(slots=SLOTS)
+class Total(q.Component[int]):
+    @q.call(idempotent=True)
+    async def add(self) -> int:
+        await self.state.put(await self.state.get(int, default=0) + 1)
+        return os.getpid()
+
+
+@app.workflow(slots=SLOTS)
+class Count(q.Workflow[int, int]):
+    async def run(self, steps: int) -> int:
+        total = 0
+        for _ in range(steps):
+            total = await self.add(total)
+        return total
+
+    @q.step
+    async def add(self, total: int) -> int:
+        return total + 1
+
+
+def row(name: str, ours: float, theirs: float, unit: str, other: str) -> None:
+    print(f"| {name} | {ours:,.0f} {unit} | {theirs:,.0f} {unit}, {other} | {ours / theirs:.2f} |", flush=True)
+
+
+async def repeat(operation: Operation, callers: int, seconds: float) -> tuple[float, float]:
+    """Return the operations a second, and the median microseconds of one."""
+    start, durations = time.perf_counter(), []
+
+    async def keep_calling(caller: int) -> None:
+        while (started := time.perf_counter()) < start + seconds:
+            await operation(caller)
+            durations.append(time.perf_counter() - started)
+
+    await asyncio.gather(*map(keep_calling, range(callers)))
+    return len(durations) / (time.perf_counter() - start), 1e6 * statistics.median(durations)
+
+
+async def in_turns(options: argparse.Namespace, *measures: Callable[[], Awaitable[float]]) -> list[float]:
+    """Return the median of each measure, after one round that warms up."""
+    rounds = [[await measure() for measure in measures] for _ in range(options.rounds + 1)]
+    return [statistics.median(column) for column in zip(*rounds[1:], strict=True)]
+
+
+async def writes(server: PostgresServer, options: argparse.Namespace) -> None:
+    server.sql("CREATE TABLE plain (key text PRIMARY KEY, value bytea)", "INSERT INTO plain VALUES ('key', '')")
+    connection = await asyncpg.connect(server.url)
+
+    def latency(operation: Operation) -> Callable[[], Awaitable[float]]:
+        async def measure() -> float:
+            return (await repeat(operation, 1, options.seconds))[1]
+
+        return measure
+
+    async with aio.connect(server.store_url(), timeout=PATIENCE) as client:
+
+        async def lock(_: int) -> None:
+            async with client.lock("lock"):
+                pass
+
+        update, put, locked = await in_turns(
+            options,
+            latency(lambda _: connection.execute("UPDATE plain SET value = $2 WHERE key = $1", "key", VALUE)),
+            latency(lambda _: client.put("key", VALUE)),
+            latency(lock),
+        )
+    await connection.close()
+    row("a put", put, update, "µs", "an UPDATE")
+    row("a lock acquired and released", locked, update, "µs", "an UPDATE")
+
+
+async def hand_over(new_lock: Callable[[], Any], seconds: float) -> float:
+    """Return the median microseconds from the call of a release to the return of the next waiter."""
+    released, delays = 0.0, []
+
+    async def take_turn(_: int) -> None:
+        nonlocal released
+        lock = new_lock()
+        assert await lock.acquire(timeout=PATIENCE)
+        delays.append(time.perf_counter() - released)
+        await asyncio.sleep(0.01)  # the former holder queues again meanwhile
+        released = time.perf_counter()
+        await lock.release()
+
+    await repeat(take_turn, WAITERS + 1, seconds)
+    return 1e6 * statistics.median(delays[1:])
+
+
+class EtcdLock:
+    """The lock of etcd's own server, which `etcdctl lock` also implements."""
+
+    def __init__(self, channel: Any, lease: int) -> None:
+        self._channel, self._lease, self._key = channel, lease, b""
+
+    async def acquire(self, timeout: float) -> bool:
+        # The two messages are a name and a lease, and a header and a key. Leases below 128 take one byte.
+        answer = await self._channel.unary_unary("/v3lockpb.Lock/Lock")(
+            b"\n\4lock\x10%c" % self._lease, timeout=timeout
+        )
+        self._key = answer[2 + answer[1] + 2 :]
+        return True
+
+    async def release(self) -> None:
+        await self._channel.unary_unary("/v3lockpb.Lock/Unlock")(b"\n%c%s" % (len(self._key), self._key))
+
+
+async def handover(server: PostgresServer, options: argparse.Namespace) -> None:
+    if not options.etcd:
+        return
+    aetcd, port, peer = importlib.import_module("aetcd"), free_port(), f"http://127.0.0.1:{free_port()}"
+    async with contextlib.AsyncExitStack() as stack:
+        folder, address = stack.enter_context(tempfile.TemporaryDirectory()), f"http://127.0.0.1:{port}"
+        stack.enter_context(process(
+            options.etcd, f"--data-dir={folder}/data", f"--listen-client-urls={address}", "--log-level=error",
+            f"--advertise-client-urls={address}", f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}",
+            f"--initial-cluster=default={peer}",
+        ))  # fmt: skip
+        etcd = await stack.enter_async_context(aetcd.Client("127.0.0.1", port))
+        await when_ready(lambda: etcd.get(b"ready"))
+        for lease in range(1, 101):
+            await etcd.lease(3600, lease_id=lease)
+        client = await stack.enter_async_context(aio.connect(server.store_url(), timeout=PATIENCE))
+        turns = iter(range(10**9))
+        ours, theirs, library = await in_turns(
+            options,
+            lambda: hand_over(lambda: client.lock("lock"), options.seconds),
+            lambda: hand_over(lambda: EtcdLock(etcd.channel, next(turns) % 100 + 1), options.seconds),
+            lambda: hand_over(lambda: etcd.lock(b"library", 60), options.seconds),
+        )
+    row(f"hand-over to the next of {WAITERS} waiters", ours, theirs, "µs", "etcd's lock service")
+    row("the same", ours, library, "µs", "the lock of aetcd")
+
+
+def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManager[Any]:
+    command = "quorate", "app", "run", "peers.postgres_alone:app", "--log-level=error"
+    return python(*command, QUORATE_URL=url, QUORATE_APP_STORE=store)
+
+
+async def placed(url: str, workers: int) -> None:
+    """Wait until so many workers have their shares of the slots."""
+    async with aio.connect(url, timeout=PATIENCE) as client:
+        while not await client.count(prefix=f".quorate/app/{app.name}/workers/"):
+            await asyncio.sleep(0.2)
+        async with open_admin(client, app.name) as admin:
+
+            def has_shares(component: str) -> bool:
+                shares = Counter(claim.worker for claim in admin.table.claims.get(component, {}).values())
+                return len(shares) == workers and shares.total() == SLOTS and min(shares.values()) >= SLOTS // workers
+
+            await until(lambda: has_shares("Total") and has_shares("Count"))
+
+
+async def three_steps(_: int) -> None:
+    run = Count.at(uuid.uuid4().hex, timeout=PATIENCE)
+    await run.start(3)
+    assert await run.result(timeout=PATIENCE) == 3
+
+
+async def workflows(server: PostgresServer, options: argparse.Namespace) -> None:
+    def rate(operation: Operation, url: str | None) -> Callable[[], Awaitable[float]]:
+        async def measure() -> float:
+            async with app.connect(url) if url else contextlib.nullcontext():
+                return (await repeat(operation, CALLERS, options.seconds))[0]
+
+        return measure
+
+    def add(caller: int) -> Awaitable[int]:
+        return Total.at(caller, timeout=PATIENCE).add()
+
+    with contextlib.ExitStack() as stack:
+        urls = server.store_url(), stack.enter_context(ProcessCluster(3)).url
+        for url, store in zip(urls, ("cluster", server.store_url()), strict=True):
+            stack.enter_context(worker(url, store))
+            await placed(url, 1)
+        measures = [rate(operation, url) for operation in (add, three_steps) for url in urls]
+        if importlib.util.find_spec("dbos"):
+            dbos = importlib.import_module("peers.durable.dbos")
+            dbos.launch(server.url, "caller")
+            stack.callback(dbos.DBOS.destroy)
+            threads = stack.enter_context(dbos.ThreadPoolExecutor(CALLERS))
+            measures.append(rate(lambda _: dbos.count_async_workflow(3), None))
+            measures.append(rate(lambda _: asyncio.wrap_future(threads.submit(dbos.count_workflow, 3)), None))
+        calls, calls_with_nodes, runs, runs_with_nodes, *peer = await in_turns(options, *measures)
+    row(f"stored calls, {CALLERS} callers", calls, calls_with_nodes, "/s", "three nodes and the same store")
+    row("workflows of three steps", runs, runs_with_nodes, "/s", "three nodes and the same store")
+    if peer:
+        row("the same", runs, max(peer), "/s", "DBOS")
+
+
+async def kill(server: PostgresServer, options: argparse.Namespace) -> None:
+    url, delays = server.store_url(), []
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(worker(url))
+        for _ in range(options.rounds):
+            victim = stack.enter_context(worker(url))
+            await placed(url, 2)
+            async with app.connect(url):
+                keys = [Total.at(key, timeout=PATIENCE) for key in range(CALLERS)]
+                keys = [key for key in keys if await key.add() == victim.pid]
+                await asyncio.sleep(len(delays) / options.rounds)  # another moment between two renewals
+                victim.kill()
+                killed = time.perf_counter()
+                await asyncio.gather(*(key.add() for key in keys))
+                delays.append(1e3 * (time.perf_counter() - killed))
+    row("worker killed → its keys answer, median", statistics.median(delays), 1e3 * TTL_SECONDS, "ms", "its ttl")
+    row("the same, longest", max(delays), 1e3 * TTL_SECONDS, "ms", "its ttl")
+
+
+def processor_seconds(server: PostgresServer) -> float:
+    """Return the processor time of all processes of the server, those that have ended included."""
+    first = int((server.directory / "data/postmaster.pid").read_text().split()[0])
+    ticks = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            fields = path.read_text().rpartition(")")[2].split()
+            if first in (int(path.parent.name), int(fields[1])):
+                ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
+    url = f"{server.store_url()}&application_name=idle"
+    connections = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'idle'"
+    transactions = "SELECT sum(xact_commit) FROM pg_stat_database"
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(options.workers):  # in one process, which makes no difference to the server
+            await stack.enter_async_context(app.run(url, store="cluster", listen="127.0.0.1:0", stop_seconds=0))
+        await placed(url, options.workers)
+        await asyncio.sleep(35)  # spare connections are closed after 30 seconds
+        count, before, started = int(server.sql(transactions)), processor_seconds(server), time.monotonic()
+        await asyncio.sleep(20)
+        share = (processor_seconds(server) - before) / (seconds := time.monotonic() - started)
+        rate = (int(server.sql(transactions)) - count) / seconds / options.workers
+        each = int(server.sql(connections)) / options.workers
+        print(
+            f"| {options.workers} idle workers with {2 * SLOTS:,} slots | {share:.1%} of a database core | "
+            f"{each:.1f} connections and {rate:.1f} statements a second each | |", flush=True,
+        )  # fmt: skip
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (writes, handover, workflows, kill, idle)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
+    parser.add_argument("--etcd", metavar="PROGRAM", help="the absolute path of etcd, or its name on PATH")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--workers", type=int, default=24, help="idle workers")
+    options = parser.parse_args()
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
+    print("| | PostgreSQL alone | compared with | ratio |\n|---|---:|---:|---:|", flush=True)
+    for name in options.only:
+        with PostgresServer({"max_connections": 400}) as server:
+            asyncio.run(parts[name](server, options))

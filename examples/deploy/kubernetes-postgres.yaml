@@ -1,0 +1,103 @@
+# Workers of examples/auction with PostgreSQL alone: no nodes and no volumes. Use it instead of the other two manifests.
+# Replace the image with yours (see Dockerfile), and write the database's URL to a file, such as
+# postgresql://auction:PASSWORD@db.example/auction?sslmode=verify-full&sslrootcert=system&max_lease=10
+# kubectl create secret generic auction-database --from-file=url
+# kubectl apply -f kubernetes-postgres.yaml
+# Workers need no Service: callers find their addresses in the database.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: auction
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: auction
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: auction
+spec:
+  # Allow eight connections to the database for each worker, and for the one that a rollout adds.
+  replicas: 3
+  # An old worker stops only after its replacement has joined.
+  strategy:
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
+  selector:
+    matchLabels:
+      app: auction
+  template:
+    metadata:
+      labels:
+        app: auction
+    spec:
+      # On SIGTERM a worker takes up to 30 seconds to hand over its keys. It needs no preStop hook.
+      terminationGracePeriodSeconds: 45
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: auction
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: worker
+          image: example.org/quorate:0.3.0
+          command: [quorate, app, run, "auction:app"]
+          args:
+            - --listen=0.0.0.0:7500
+            - --advertise=$(POD_IP)
+            - --http=0.0.0.0:7480  # "--http=[::]:7480" if pods have IPv6 addresses
+            - --log-format=json
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+            - name: QUORATE_URL
+              valueFrom:
+                secretKeyRef:
+                  name: auction-database
+                  key: url
+          ports:
+            - name: calls
+              containerPort: 7500
+            - name: http
+              containerPort: 7480
+          # The port opens after the app has been imported.
+          startupProbe:
+            httpGet:
+              path: /live
+              port: 7480
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 60
+          # /live waits up to 3 seconds for the event loop.
+          livenessProbe:
+            httpGet:
+              path: /live
+              port: 7480
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet:
+              path: /ready
+              port: 7480
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            requests:
+              cpu: 250m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]

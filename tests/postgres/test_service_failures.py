@@ -1,0 +1,344 @@
+"""PostgreSQL as the coordination service through failures: no second holder, no repeated token, no missed event."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import time
+
+import pytest
+
+import quorate.aio
+from backends.setups import installed
+from polling import until
+from postgres.ledger import PATIENCE
+from postgres.proxy import Firewall, Proxy
+from postgres.setups import connect, dump, restore, role_of, vanish
+from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, Rejected
+from quorate.testing import PgBouncer, PostgresServer
+from quorate.testing.torture import host
+from recipes.waiting import ThreadCall
+
+JUMP = 2**32
+
+
+@pytest.fixture
+def alone(postgres):
+    return postgres.limited_url()
+
+
+@pytest.mark.parametrize("how", ["stop", "kill"])
+def test_restart_takes_no_lock_and_loses_no_event(postgres, alone, how):
+    with connect(alone) as client, connect(alone) as other, client.lock("x", lease=60) as lock:
+        with client.watch("k") as watch, other.session(ttl=60) as session:
+            first = other.put("k", b"", session=session)
+            getattr(postgres, how)()
+            postgres.restart()
+            second = other.put("k", b"", session=session)
+            assert [watch.next(PATIENCE).revision for _ in range(2)] == [first, second]
+        assert second < JUMP
+        assert not other.lock("x").acquire(0)
+        assert other.lock("free").acquire(0)
+        assert lock.held
+
+
+def test_outage_longer_than_every_lease_ends_them_and_heals(postgres, alone):
+    with connect(f"{alone}&max_lease=2") as client, client.watch("k") as watch:
+        lock, states = client.lock("x", lease=2), []
+        assert lock.acquire(PATIENCE)
+        token = lock.token
+        client.on_state(states.append)
+        postgres.kill()
+        until(lambda: not lock.held)
+        with pytest.raises(NoQuorum, match=r"the database postgresql://.* is unavailable"):
+            client.get("k", timeout=0.2)
+        postgres.restart()
+        with client.lock("x", lease=2, timeout=PATIENCE) as again:
+            assert again.token > token
+        assert client.put("k", b"") == watch.next(PATIENCE).revision
+        until(lambda: {quorate.State.SUSPENDED, quorate.State.CONNECTED} <= set(states))
+
+
+def test_sighting_from_before_a_restart_ends_no_session(postgres, alone):
+    with connect(alone) as dead, connect(alone) as observer:
+        dead.put("owned", b"", session=dead.session(ttl=2))
+        vanish(dead)
+        assert observer.get("owned")
+        until(lambda: observer._core.backend.service._keeper._sightings)
+        postgres.stop()
+        is_left = time.monotonic() < min(s.expires for s in observer._core.backend.service._keeper._sightings.values())
+        restarted = time.monotonic()
+        postgres.restart()
+        until(lambda: observer.get("owned") is None)
+        assert time.monotonic() - restarted >= 2 or not is_left
+
+
+def test_read_only_database_serves_reads_and_says_why_writes_fail(postgres, alone):
+    switch = "ALTER SYSTEM SET default_transaction_read_only = {}"
+    with connect(alone) as client:
+        client.put("k", b"1")
+        postgres.sql(switch.format("on"), "SELECT pg_reload_conf()")
+        try:
+            until(lambda: postgres.sql("SHOW transaction_read_only") == "on")
+            with connect(alone) as new:
+                assert new.get("k").value == b"1"
+                with pytest.raises(NotHappened):
+                    new.put("k", b"2", timeout=0.3)
+                until(lambda: "read-only" in new._core.backend.service.trouble)
+        finally:
+            postgres.sql(switch.format("off"), "SELECT pg_reload_conf()")
+        assert client.increment("k") == 2
+
+
+def test_full_disk_refuses_only_the_writes_that_need_room(postgres, alone):
+    role = role_of(alone)
+    with connect(alone) as client, client.lock("x", lease=60) as lock:
+        query = (
+            f"SELECT pg_relation_filepath(reltoastrelid) FROM pg_class WHERE oid = '{role}.quorate_kv_rows'::regclass"
+        )
+        large_values = postgres.directory / "data" / postgres.sql(query)
+        disconnect = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'"
+        kept = large_values.rename(postgres.directory / "kept")
+        large_values.symlink_to("/dev/full")
+        try:
+            with pytest.raises(LimitExceeded, match=r"is full: .*No space left on device"):
+                client.put("large", os.urandom(100_000))
+            client.put("small", b"")
+        finally:
+            kept.replace(large_values)
+        postgres.sql(disconnect)  # closes /dev/full
+        client.put("large", os.urandom(100_000))
+        assert lock.held
+
+
+@pytest.mark.parametrize("fault", ["lose request", "lose answer", "delay request", "delay sync"])
+def test_disturbed_commit_blocks_nobody_and_happens_once(postgres, alone, fault):
+    async def main():
+        async with (
+            Proxy(postgres, alone) as proxy,
+            quorate.aio.connect(proxy.url, timeout=PATIENCE) as client,
+            quorate.aio.connect(alone, timeout=PATIENCE) as other,
+        ):
+            await client.put("ready", b"")
+            proxy.fault = fault
+            increment = asyncio.ensure_future(client.increment("anna"))
+            await proxy.struck.wait()
+            while fault == "delay sync" and await other.get("anna") is None:  # committed without the end of its request
+                await asyncio.sleep(0.01)
+            await other.put("other", b"")
+            if fault != "delay sync":
+                await increment
+            proxy.release.set()
+            assert await increment == 1
+            if fault != "lose request":
+                await proxy.answered.wait()
+            assert await client.increment("anna") == 2
+
+    asyncio.run(main())
+
+
+def test_firewall_that_forgets_all_connections_costs_no_lock_and_no_event(postgres, alone, monkeypatch):
+    monkeypatch.setattr("quorate.postgres.pool.ANSWER_SECONDS", 0.2)
+
+    async def main():
+        async with (
+            Firewall(postgres, alone) as firewall,
+            quorate.aio.connect(f"{firewall.url}&timeout=5", timeout=PATIENCE) as client,
+            quorate.aio.connect(alone, timeout=PATIENCE) as other,
+            client.lock("x", lease=60) as lock,
+            client.watch("k") as watch,
+        ):
+            while not client._core.backend.service._watcher._is_notified:
+                assert await other.put("k", b"") == (await watch.next(PATIENCE)).revision
+            firewall.forget()
+            assert await other.put("k", b"") == (await watch.next(PATIENCE)).revision
+            assert lock.held
+
+    asyncio.run(main())
+
+
+def test_jumps_of_the_clock_neither_end_nor_prolong_a_session():
+    if reason := host.missing_tools(["clock"]):
+        pytest.skip(reason["clock"])
+    with (
+        installed(PostgresServer, {"fsync": "off"}, environment=host.fake_clock_environment()) as server,
+        connect(server.url) as holder,
+        connect(server.url) as other,
+        holder.lock("x", lease=60) as lock,
+    ):
+        for seconds in (3600, -3600):
+            with connect(server.url) as dead:
+                assert dead.lock("y", lease=2).acquire(PATIENCE)
+                vanish(dead)
+                deadline = dead._core.backend.pooled(2.0).deadline
+                host.set_clock(server.directory, seconds)
+                assert abs(float(server.sql("SELECT extract(epoch FROM now())")) - time.time() - seconds) < 600
+                with other.lock("y", timeout=PATIENCE):
+                    assert time.monotonic() > deadline
+            assert lock.held
+            assert not other.lock("x").acquire(0)
+
+
+# Going back in time
+
+
+def test_failover_that_loses_nothing_keeps_holders_and_withholds_new_grants(synchronous):
+    url = synchronous.with_both_hosts(synchronous.primary.limited_url())
+    with connect(url) as client, connect(url) as other, client.lock("x", lease=60) as lock:
+        session, watch = client.session(ttl=60), client.watch("k/", prefix=True)
+        client.put("k/owned", b"1", session=session)
+        assert watch.next(PATIENCE)
+        synchronous.fail_over()
+        assert client.put("k/owned", b"2", session=session, if_fence=("x", lock.token)) > time.time() * 1e6 - 3.6e9
+        assert lock.held
+        with pytest.raises(Compacted):
+            watch.next(PATIENCE)
+        assert not other.lock("free").acquire(0)
+        assert not other.lock("free").acquire(0.3)
+        assert other.status()["withheld_seconds"] > 0
+        with pytest.raises(NotHappened, match="may have gone back in time"):
+            other.put("claim", b"", session=other.session(ttl=60), timeout=2)
+        other.put("plain", b"")
+
+
+def test_commit_stays_invisible_until_the_synchronous_standby_has_it(synchronous, monkeypatch):
+    monkeypatch.setattr("quorate.backends.postgres.channel.STATEMENT_SECONDS", 0.0)
+    url = synchronous.primary.limited_url()
+    with connect(url) as reader, connect(f"{url}&timeout=2") as writer, writer.session(ttl=60) as session:
+        assert reader.get("k") is None
+        synchronous.standby.stop()
+        try:
+            write = ThreadCall(lambda: writer.put("k", b"", session=session))
+            channel = writer._core.backend.service._channel
+            until(lambda: "may or may not have stored the commit" in channel.trouble)
+            assert reader.get("k") is None
+        finally:
+            synchronous.standby.restart()
+        assert write.result() == reader.get("k").mod_revision
+        assert reader.get("k").version == 1
+
+
+@pytest.mark.parametrize("has_pgbouncer", [False, True])
+def test_failover_that_forgets_a_holder_grants_nothing_until_it_has_timed_out(asynchronous, has_pgbouncer):
+    pair = asynchronous
+    direct = f"{pair.primary.limited_url()}&max_lease=4"
+    with contextlib.ExitStack() as stack:
+        bouncer = stack.enter_context(installed(PgBouncer, pair.primary)) if has_pgbouncer else None
+        client = stack.enter_context(connect(bouncer.route(direct) if bouncer else pair.with_both_hosts(direct)))
+        forgotten = stack.enter_context(connect(direct))
+        client.put("k", b"kept")
+        watch = stack.enter_context(client.watch("k"))
+        pair.catch_up()
+        pair.standby.stop()
+        lock = forgotten.lock("x", lease=4)
+        assert lock.acquire(PATIENCE)
+        token, lost = lock.token, forgotten.put("k", b"lost")
+        assert watch.next(PATIENCE).value == b"lost"
+        vanish(forgotten)
+        failed = time.monotonic()
+        pair.fail_over()
+        if bouncer:
+            bouncer.follow(pair.primary)
+        with client.lock("x", lease=4, timeout=PATIENCE) as successor:
+            assert time.monotonic() - failed > 4
+            assert not lock.held
+            assert successor.token > max(lost, JUMP)
+            with pytest.raises(Rejected):
+                client.put("k", b"late", if_fence=("x", token))
+        assert client.get("k").value == b"kept"
+        # The key's revision is older than the watch's, which usually proves that it has not changed.
+        with connect(pair.with_both_hosts(direct.replace(f":{pair.standby.port}/", f":{pair.primary.port}/"))) as new:
+            for stale in (watch, new.watch("k", revision=lost)):
+                with pytest.raises(Compacted):
+                    stale.next(PATIENCE)
+
+
+def test_client_that_has_seen_a_lost_revision_loses_its_sessions(asynchronous):
+    pair = asynchronous
+    with connect(pair.with_both_hosts(pair.primary.limited_url())) as client, client.session(ttl=60) as session:
+        pair.catch_up()
+        pair.standby.stop()
+        client.put("claim", b"", session=session)
+        pair.fail_over()
+        assert client.get("claim") is None
+        until(lambda: not session.alive, 30)  # before its deadline
+
+
+def test_each_restore_of_one_dump_has_new_tokens(postgres, tmp_path):
+    url, tokens = f"{postgres.store_url('kv_dumped')}&max_lease=1", []
+
+    def take_token():
+        with connect(url) as client:
+            tokens.append(until(lambda: _try(lambda: client.put("k", b""))))
+
+    take_token()
+    postgres.sql("CALL kv_dumped.quorate_kv_restored()")  # from here on, revisions are ahead of the clock
+    take_token()
+    dump(postgres, "kv_dumped", tmp_path / "dump")
+    for _ in range(2):
+        restore(postgres, "kv_dumped", tmp_path / "dump")
+        take_token()
+        take_token()
+    assert tokens == sorted(set(tokens))
+    assert tokens[2] > tokens[1] + JUMP > 2 * JUMP
+
+
+def _try(call):
+    with contextlib.suppress(NotHappened, Indeterminate):  # a lease of one second is short for a busy machine
+        return call()
+
+
+def test_running_client_waits_for_a_restore_in_place(postgres, tmp_path):
+    url = postgres.store_url("kv_in_place")
+    with connect(url) as client, client.mapping("config/") as settings:
+        client.put("config/rate", b"1")
+        dump(postgres, "kv_in_place", tmp_path / "dump")
+        lost = client.put("config/rate", b"2")
+        until(lambda: settings.value == {"rate": 2})
+        postgres.sql("DROP SCHEMA kv_in_place CASCADE")
+        until(lambda: "restore its tables" in client._core.backend.service.trouble)
+        restore(postgres, "kv_in_place", tmp_path / "dump")
+        until(lambda: settings.value == {"rate": 1})
+        assert client.put("k", b"") > lost + JUMP
+
+
+@pytest.mark.parametrize("witness", ["client", "operator"])
+def test_restored_file_system_is_noticed_by_a_running_client_or_by_the_command(witness):
+    with installed(PostgresServer, {"fsync": "off"}) as server, connect(server.url) as client:
+        data, copy = server.directory / "data", server.directory / "copy"
+        client.put("k", b"kept")
+        server.stop()
+        shutil.copytree(data, copy)
+        for path in (copy, *copy.rglob("*")):
+            os.chown(path, data.stat().st_uid, data.stat().st_gid)
+        server.restart()
+        lost = client.put("k", b"lost")
+        if witness == "operator":
+            client.close()
+        server.stop()
+        shutil.rmtree(data)
+        copy.rename(data)
+        server.restart()
+        if witness == "operator":
+            server.sql("CALL quorate.quorate_kv_restored()")
+        else:
+            assert client.get("k").value == b"kept"
+        with connect(server.url) as new:
+            assert new.put("k", b"") > lost + JUMP
+            assert not new.lock("x").acquire(0)
+
+
+def test_short_lived_clients_add_up_the_time_for_which_grants_are_withheld(postgres, alone):
+    left = f"SELECT withheld_ms FROM {role_of(alone)}.quorate_kv_head"
+    with connect(f"{alone}&max_lease=2") as client:
+        client.wait_ready(PATIENCE)
+    postgres.sql(f"CALL {role_of(alone)}.quorate_kv_restored()")
+    started = time.monotonic()
+    while (before := int(postgres.sql(left))) > 0:
+        with connect(alone) as client:
+            client.wait_ready(PATIENCE)
+            until(lambda: int(postgres.sql(left)) <= max(before - 300, 0))
+    assert time.monotonic() - started >= 2
+    with connect(alone) as client:
+        assert client.status()["withheld_seconds"] == 0
+        assert client.lock("x", lease=2).acquire(PATIENCE)
