@@ -233,7 +233,7 @@ async def workflows(server: PostgresServer, options: argparse.Namespace) -> None
 
 
 async def kill(server: PostgresServer, options: argparse.Namespace) -> None:
-    url, delays = server.store_url(), []
+    url, delays = server.store_url(), list[float]()
     with contextlib.ExitStack() as stack:
         stack.enter_context(worker(url))
         for _ in range(options.rounds):

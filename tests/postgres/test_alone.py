@@ -89,6 +89,14 @@ def test_keys_of_a_silent_worker_move_after_its_lease(url, start_workers, fault)
     asyncio.run(main())
 
 
+def test_command_for_a_stopped_app_tells_a_killed_worker_from_a_running_one(url, start_workers, tmp_path):
+    (worker,) = start_workers("first", program=ledger.__file__, ttl=5.0)
+    export = ("export", "ledger", str(tmp_path / "state"), "--url", url)
+    assert "is running: stop its workers first (first)" in asyncio.run(command(*export))
+    worker.kill()
+    assert "verified" in asyncio.run(command(*export))
+
+
 def test_worker_recovers_from_a_failover_that_loses_commits(asynchronous):
     pair, (app, account) = asynchronous, make_app()
     url = f"{pair.with_both_hosts(pair.primary.limited_url())}&max_lease=4"
@@ -118,7 +126,7 @@ def test_run_app_uses_a_temporary_schema(postgres):
             assert postgres.sql(schemas) == "1"
             await account("anna").transfer("ben", 5)
             await account("ben").plan_bonus(86_400)
-            await rig.advance(86_400)
+            await rig.clock.advance(86_400)
             assert (await account("ben").balance(), await account("ben").notes()) == (5, {"bonus": b"paid"})
         with pytest.raises(InvalidArgument, match="expected postgresql"):
             async with run_app(app, url="quorate://127.0.0.1"):

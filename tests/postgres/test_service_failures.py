@@ -253,6 +253,27 @@ def test_failover_that_forgets_a_holder_grants_nothing_until_it_has_timed_out(as
                     stale.next(PATIENCE)
 
 
+def test_holder_passes_no_fence_and_is_not_shown_after_a_failover_until_it_is_heard_from(synchronous):
+    pair = synchronous
+    direct = pair.primary.limited_url()
+    with (
+        connect(direct) as former,
+        connect(pair.with_both_hosts(direct)) as steady,
+        connect(pair.with_both_hosts(direct)) as other,
+        steady.lock("kept", lease=30) as kept,
+    ):
+        lock = former.lock("x", lease=4)
+        assert lock.acquire(PATIENCE)
+        token = lock.token
+        vanish(former)  # the new primary cannot know whether it has released the lock
+        pair.fail_over()
+        holders = ThreadCall(other.lock("x").holders)
+        with pytest.raises(Rejected):
+            other.put("k", b"late", if_fence=("x", token))
+        assert not holders.result()
+        assert [holder.token for holder in other.lock("kept").holders()] == [kept.token]
+
+
 def test_client_that_has_seen_a_lost_revision_loses_its_sessions(asynchronous):
     pair = asynchronous
     with connect(pair.with_both_hosts(pair.primary.limited_url())) as client, client.session(ttl=60) as session:

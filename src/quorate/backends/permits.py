@@ -15,11 +15,11 @@ from quorate.backends.layout import Layout
 from quorate.backends.service import LAST_SECONDS, REFUSED, RESERVED_SECONDS, KeyRow, MarkingSession, Write
 from quorate.backends.transactions import Transactions
 from quorate.client.flow import Flow, Pause
-from quorate.errors import Indeterminate, NotHappened, RequestTimeout, SessionLost
+from quorate.errors import Indeterminate, NoQuorum, NotHappened, RequestTimeout, SessionLost
 from quorate.store import commands
 from quorate.store.views import Acquisition, Result, ResultFlag, Status
 
-__all__ = ["OPERATIONS", "Permits"]
+__all__ = ["OPERATIONS", "Permits", "await_holder"]
 
 OPERATIONS: Final = frozenset(
     {Operation.ACQUIRE, Operation.RELEASE, Operation.CANCEL, Operation.HOLDER_VALUE, Operation.FORCE_RELEASE}
@@ -52,6 +52,13 @@ def _refusal(command: Command, entries: Sequence[Entry]) -> Result | None:
     return None
 
 
+def await_holder(until: float) -> Flow[None]:
+    """Pause before a holder that is in doubt is read again. Raise NoQuorum if the time is up."""
+    if time.monotonic() + RESERVED_SECONDS >= until:
+        raise NoQuorum("the service may have gone back in time, and has not heard from the holder since")
+    yield Pause(RESERVED_SECONDS)
+
+
 def _deletion(row: KeyRow) -> Write:
     return Write(row.key, None, before=row, unique=True)
 
@@ -66,6 +73,7 @@ class Permits:
         self._layout = layout
         self._places: dict[int, _Place] = {}  # by acquisition
         self._withholds_grants: Callable[[], bool] = getattr(self._session, "withholds_grants", lambda: False)
+        self._doubts: Callable[[KeyRow], bool] = getattr(self._session, "doubts", lambda row: False)
 
     # Commands. The session runs one at a time.
 
@@ -165,8 +173,12 @@ class Permits:
 
     def holder(self, name: bytes, token: int, until: float) -> Flow[KeyRow | None]:
         """Return the entry that holds a permit with this token. It holds the permit as long as it exists."""
-        entries, holders = living((yield from self._entries(name, until)))
-        return next((entry.row for entry in entries[:holders] if entry.token == token), None)
+        while True:
+            entries, holders = living((yield from self._entries(name, until)))
+            row = next((entry.row for entry in entries[:holders] if entry.token == token), None)
+            if row is None or not self._doubts(row):
+                return row
+            yield from await_holder(until)
 
     def state_of(self, acquisition: int, until: float) -> Flow[Acquisition | None]:
         """Return the state of an acquisition by a linearizable read, or None if it has ended."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from typing import final
 
 from quorate.backends.command import key_value
-from quorate.backends.entries import entries_of, is_entry, permit_of
+from quorate.backends.entries import entries_of, holders_in, is_entry, permit_of
 from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link
+from quorate.backends.permits import await_holder
 from quorate.backends.service import Found
 from quorate.backends.sessions import Sessions
 from quorate.client.backend import Rows
@@ -67,9 +69,15 @@ class Reads:
         return SessionView(session, int(float(ttl_ms)), 0, int(number), 0, b"", label)
 
     def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:
-        directory = self._layout.directory(name)
-        fetched = yield from self._read(lambda session: session.range(*directory, limit=0, fresh=True), timeout)
-        return permit_of(name, entries_of(fetched.rows), limit)
+        directory, until = self._layout.directory(name), time.monotonic() + timeout
+        doubts = getattr(self._link.service, "doubts", lambda row: False)
+        while True:
+            fetched = yield from self._read(lambda session: session.range(*directory, limit=0, fresh=True), timeout)
+            entries = entries_of(fetched.rows)
+            if not any(doubts(entry.row) for entry in entries[: holders_in(entries)]):
+                return permit_of(name, entries, limit)
+            yield from await_holder(until)
+            timeout = max(until - time.monotonic(), 0.0)
 
     def permit_names(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[list[bytes]]:
         prefix = self._layout.permits

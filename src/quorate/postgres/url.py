@@ -99,7 +99,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     schema = options.pop("schema", "quorate")
     if not re.fullmatch(r"[\w .-]+", schema) or len(schema.encode()) > 63:
         raise ConfigError("invalid schema in the PostgreSQL URL: use 1 to 63 letters, digits, spaces, '_', '-' and '.'")
-    client_options = {name: options.pop(name) for name in ("label", "namespace") if name in options}
+    client_options: dict[str, str] = {name: options.pop(name) for name in ("label", "namespace") if name in options}
     if "timeout" in options:
         client_options["timeout"] = options["timeout"]
     max_lease = _pop_number(options, "max_lease", 60.0, least=1)

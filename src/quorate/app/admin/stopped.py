@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Mapping
@@ -28,7 +29,7 @@ from quorate.app.placement.table import (
     component_key,
     put_declaration,
 )
-from quorate.app.stores.binding import RECORD, StoreRecord, read_record, store_of
+from quorate.app.stores.binding import RECORD, StoreRecord, postgres_of, read_record, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Rejected
@@ -70,8 +71,13 @@ class StoppedApp:
 
     async def check_stopped(self) -> None:
         """Raise Rejected if the app has workers."""
-        workers = [row.key.decode().removeprefix(WORKERS) for row in await self._client.range(prefix=WORKERS, limit=10)]
-        if workers:
+        rows = await self._client.range(prefix=WORKERS)
+        if rows and (service := postgres_of(self._client)) is not None:  # killed ones stay until a client outlasts them
+            outlasted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            service.outlast(row.session for row in rows).attach(None, outlasted)
+            await outlasted
+            rows = await self._client.range(prefix=WORKERS)
+        if workers := [row.key.decode().removeprefix(WORKERS) for row in rows[:10]]:
             raise Rejected(f"the app {self.name} is running: stop its workers first ({', '.join(workers)})")
 
     async def is_same(self, other: StoppedApp) -> bool:

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from quorate.backends.postgres.service import Postgres
 
 __all__ = [
-    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "read_record", "store_of",
+    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "postgres_of",
+    "read_record", "store_of",
 ]  # fmt: skip
 
 VARIABLE: Final = "QUORATE_APP_STORE"
@@ -139,7 +140,7 @@ class Binding(NamedTuple):
         This also waits while PostgreSQL gives keys no new owner after a failover or a restore.
         """
         record = await StoreRecord.read(self.client)
-        while (service := _postgres_of(self.client)) is not None and (seconds := service.withheld_seconds):
+        while (service := postgres_of(self.client)) is not None and (seconds := service.withheld_seconds):
             await asyncio.sleep(seconds)
             record = await StoreRecord.read(self.client)
         record.check_finished(self.app)
@@ -182,7 +183,7 @@ async def open_store(
         await catalog.upgrade()
         postgres = catalog.open_store(registration, record.cluster)
         try:
-            service = _postgres_of(client)
+            service = postgres_of(client)
             is_alone = service is not None and service.database.shown == catalog.shown
             failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity, is_alone=is_alone)
             await postgres.continuity.attach(failover.follow)
@@ -195,11 +196,12 @@ async def open_store(
 
 def store_of(client: Client, url: str) -> str:
     """Return the store that a URL or "cluster" means for this client. PostgreSQL keeps state in its own tables."""
-    service = _postgres_of(client)
+    service = postgres_of(client)
     return service.database.text if service is not None and url.strip().lower() in ("", CLUSTER) else url
 
 
-def _postgres_of(client: Client) -> Postgres | None:
+def postgres_of(client: Client) -> Postgres | None:
+    """Return the service of a client if that is PostgreSQL."""
     if client.capabilities.service != "postgresql":
         return None
     return cast("Postgres", cast("ServiceBackend", client._core.backend).service)

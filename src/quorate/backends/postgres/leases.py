@@ -15,11 +15,12 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, final
 
 from quorate.backends.postgres.channel import Channel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
+from quorate.backends.service import KeyRow
 from quorate.errors import AccessDenied, LimitExceeded, QuorateError, Unreachable
 
 __all__ = ["TTL_MIN", "Keeper", "Lease"]
@@ -77,6 +78,8 @@ class _Sighting(NamedTuple):
 
     renewals: int
     expires: float
+    was_renewed: bool
+    """Whether this client has seen a renewal in this run."""
 
 
 @final
@@ -95,6 +98,7 @@ class Keeper:
         self._abandoned: set[int] = set()
         """Sessions of this client that could not be ended yet."""
         self._sightings: dict[int, _Sighting] = {}
+        self._sighted_at = 0.0
         self._wake = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
         self._tidying: asyncio.Task[None] | None = None
@@ -198,6 +202,8 @@ class Keeper:
         def arguments() -> tuple[list[int]]:
             nonlocal sent
             sent = time.monotonic()
+            for lease in [lease for lease in self._leases if lease.id and lease.deadline <= sent]:
+                self._lose(lease)  # a renewal would tell others that it is alive
             is_due = any(lease.due - lease.ttl * RENEW_SHARE / 4 <= sent for lease in self._leases)
             renewed[:] = [lease for lease in self._leases if lease.id and is_due]
             return ([lease.id for lease in renewed],)
@@ -234,12 +240,33 @@ class Keeper:
 
     # What others have left
 
+    def doubts(self, row: KeyRow) -> bool:
+        """Return whether a row may be back from the past, after its owner has given it up. Any thread may call this."""
+        channel, sighting = self._channel, self._sightings.get(row.session)
+        if channel.head is None or row.create_revision >= channel.head.era or channel.withheld_until < time.monotonic():
+            return False
+        is_own = any(lease.id == row.session and time.monotonic() < lease.deadline for lease in self._leases.copy())
+        return not is_own and not (sighting is not None and sighting.was_renewed)
+
+    async def outlast(self, sessions: Iterable[int]) -> None:
+        """Wait until each session has been renewed or has ended, as far as this client can bring that about."""
+        started = time.monotonic()
+        while self._sighted_at < started and self.is_connected:
+            await asyncio.sleep(PAUSE_SECONDS)
+        first = {session: self._sightings.get(session) for session in sessions}
+        while self.is_connected and self._may_tidy:
+            if not any(seen and self._sightings.get(session) is seen for session, seen in first.items()):
+                return
+            await asyncio.sleep(PAUSE_SECONDS)
+
     def _sight(self, sessions: dict[int, tuple[int, int]], now: float) -> None:
-        known, self._sightings = self._sightings, {}
+        sightings = {}
         for session, (renewals, ttl_ms) in sessions.items():
-            sighting = known.get(session)
-            is_same = sighting is not None and sighting.renewals == renewals
-            self._sightings[session] = sighting if sighting and is_same else _Sighting(renewals, now + ttl_ms / 1000)
+            sighting = self._sightings.get(session)
+            if sighting is None or sighting.renewals != renewals:
+                sighting = _Sighting(renewals, now + ttl_ms / 1000, was_renewed=sighting is not None)
+            sightings[session] = sighting
+        self._sightings, self._sighted_at = sightings, now
 
     async def _tidy(self) -> None:
         """End dead sessions, and record how long grants are still withheld. Renewals do not wait for this."""

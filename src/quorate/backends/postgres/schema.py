@@ -29,8 +29,8 @@ HISTORY_BYTES: Final = 16 << 20
 _TABLES: Final = """
 CREATE TABLE {schema}.quorate_kv_head (
     version integer PRIMARY KEY,
-    max_lease_ms integer NOT NULL,
-    history_bytes bigint NOT NULL,
+    max_lease_ms integer NOT NULL CHECK (max_lease_ms >= 1000),
+    history_bytes bigint NOT NULL CHECK (history_bytes > 0),
     channel text NOT NULL,
     place text NOT NULL,
     era bigint NOT NULL DEFAULT 1,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, final
 
 from quorate.backends.layout import Layout
@@ -48,6 +48,7 @@ class Postgres:
         self._channel = channel = Channel(database, self._follow)
         self._watcher = watcher = Watcher(thread, channel)
         self._keeper = Keeper(thread, channel, watcher.catch_up, watcher.end_all)
+        self.doubts: Final = self._keeper.doubts
 
     @property
     def trouble(self) -> str:
@@ -72,6 +73,10 @@ class Postgres:
         lease = await self._keeper.open(ttl, label, report, has_row=use is not Use.READING)
         mark = self._layout.mark(lease.id)
         return PostgresSession(lease, use, mark, self._thread, self._channel, self._keeper, self._watcher)
+
+    def outlast(self, sessions: Iterable[int]) -> Reply[None]:
+        """Stay until sessions have proved to be alive, or have been ended. There may be no other client to end them."""
+        return self._thread.ask(self._keeper.outlast, list(sessions))
 
     def status(self) -> Reply[dict[str, Any]]:
         head = self._channel.head

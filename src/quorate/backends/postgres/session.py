@@ -42,6 +42,7 @@ class PostgresSession:
         self.id: Final = lease.id
         self.ttl: Final = lease.ttl
         self.soon: Final = thread.soon
+        self.doubts: Final = keeper.doubts
         self._lease = lease
         self._use = use
         self._mark = mark
@@ -157,5 +158,5 @@ class PostgresSession:
         def stop() -> None:
             self._thread.ask(remove)
 
-        self._thread.ask(add).then(lambda added: added.error is None or feed.ended())
+        self._thread.ask(add).then(lambda added: None if added.error is None else feed.ended())
         return stop

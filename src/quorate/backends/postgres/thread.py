@@ -99,7 +99,7 @@ class LoopThread:
 
         def begin() -> None:
             if self._is_closed:
-                reply.fail(Rejected("the client is closed"))
+                self.deliver(reply.fail, Rejected("the client is closed"))
             else:
                 self.start(answer())
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import logging
 import random
 import shutil
 import tempfile
@@ -182,6 +183,9 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
         "missing": missing,
     }  # fmt: skip
     with contextlib.ExitStack() as stack:
+        for log in map(logging.getLogger, ("quorate.backends", "quorate.postgres")):  # each client warns of each fault
+            stack.callback(log.setLevel, log.level)
+            log.setLevel(logging.ERROR)
         record = stack.enter_context(Record(options.history, head))
         directory = Path(tempfile.mkdtemp(prefix="quorate-torture-"))
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
