@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import importlib
 import importlib.util
+import math
 import os
 import statistics
 import tempfile
@@ -29,6 +30,7 @@ import quorate.app as q
 from peers.durable.common import PATIENCE, free_port, process, python, until, when_ready
 from quorate import aio
 from quorate.app.admin.connection import open_admin
+from quorate.app.placement.table import WORKERS
 from quorate.app.running import TTL_SECONDS
 from quorate.testing import PostgresServer, ProcessCluster
 
@@ -184,13 +186,14 @@ def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManage
 async def placed(url: str, workers: int) -> None:
     """Wait until so many workers have their shares of the slots."""
     async with aio.connect(url, timeout=PATIENCE) as client:
-        while not await client.count(prefix=f".quorate/app/{app.name}/workers/"):
+        while not await client.count(prefix=f".quorate/app/{app.name}/{WORKERS}"):
             await asyncio.sleep(0.2)
         async with open_admin(client, app.name) as admin:
 
             def has_shares(component: str) -> bool:
                 shares = Counter(claim.worker for claim in admin.table.claims.get(component, {}).values())
-                return len(shares) == workers and shares.total() == SLOTS and min(shares.values()) >= SLOTS // workers
+                is_complete = len(shares) == workers and shares.total() == SLOTS
+                return is_complete and max(shares.values()) <= math.ceil(SLOTS / workers)
 
             await until(lambda: has_shares("Total") and has_shares("Count"))
 
@@ -267,14 +270,15 @@ async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
     url = f"{server.store_url()}&application_name=idle"
     connections = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'idle'"
     transactions = "SELECT sum(xact_commit) FROM pg_stat_database"
-    async with contextlib.AsyncExitStack() as stack:
-        for _ in range(options.workers):  # in one process, which makes no difference to the server
-            await stack.enter_async_context(app.run(url, store="cluster", listen="127.0.0.1:0", stop_seconds=0))
-        await placed(url, options.workers)
+    with contextlib.ExitStack() as stack:
+        for started in range(0, options.workers, 4):  # more at once would starve each other on a small machine
+            for _ in range(min(4, options.workers - started)):
+                stack.enter_context(worker(url))
+            await placed(url, min(started + 4, options.workers))
         await asyncio.sleep(35)  # spare connections are closed after 30 seconds
-        count, before, started = int(server.sql(transactions)), processor_seconds(server), time.monotonic()
+        count, before, since = int(server.sql(transactions)), processor_seconds(server), time.monotonic()
         await asyncio.sleep(20)
-        share = (processor_seconds(server) - before) / (seconds := time.monotonic() - started)
+        share = (processor_seconds(server) - before) / (seconds := time.monotonic() - since)
         rate = (int(server.sql(transactions)) - count) / seconds / options.workers
         each = int(server.sql(connections)) / options.workers
         print(

@@ -39,6 +39,7 @@ def test_app_can_name_another_store(postgres, url):
             deposit(url, default)
 
 
+@pytest.mark.slow
 def test_commands_find_the_state_without_a_store_option(url, tmp_path):
     deposit(url, None, 7)
 
@@ -66,6 +67,7 @@ def test_app_moves_from_nodes_and_back_without_a_copy(postgres, url, address):
             deposit(old, url)
 
 
+@pytest.mark.slow
 def test_state_in_nodes_is_migrated_into_the_database(postgres, url, address):
     nodes = f"{address}/{role_of(url)}"
     deposit(nodes, None, 5)
@@ -89,6 +91,7 @@ def test_keys_of_a_silent_worker_move_after_its_lease(url, start_workers, fault)
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_command_for_a_stopped_app_tells_a_killed_worker_from_a_running_one(url, start_workers, tmp_path):
     (worker,) = start_workers("first", program=ledger.__file__, ttl=5.0)
     export = ("export", "ledger", str(tmp_path / "state"), "--url", url)

@@ -66,6 +66,14 @@ def test_missing_driver_is_named(alone):
     assert result.stderr.endswith("ConfigError: PostgreSQL needs the package asyncpg: pip install asyncpg\n")
 
 
+@pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"])
+def test_program_that_names_its_host_exits_with_an_open_client(alone, patch):
+    program = f"{patch}\nimport quorate, sys\nprint(quorate.connect(sys.argv[1], timeout=60).increment('count'))"
+    command = [sys.executable, "-c", program, alone.replace("127.0.0.1", "localhost")]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    assert (result.stdout, result.stderr) == ("1\n", "")
+
+
 def test_wrong_password_database_or_right_is_named(postgres, alone):
     role = role_of(alone)
     for url, error, text in [

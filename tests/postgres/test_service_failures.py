@@ -157,6 +157,7 @@ def test_firewall_that_forgets_all_connections_costs_no_lock_and_no_event(postgr
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_jumps_of_the_clock_neither_end_nor_prolong_a_session():
     if reason := host.missing_tools(["clock"]):
         pytest.skip(reason["clock"])
@@ -253,6 +254,7 @@ def test_failover_that_forgets_a_holder_grants_nothing_until_it_has_timed_out(as
                     stale.next(PATIENCE)
 
 
+@pytest.mark.slow
 def test_holder_passes_no_fence_and_is_not_shown_after_a_failover_until_it_is_heard_from(synchronous):
     pair = synchronous
     direct = pair.primary.limited_url()
@@ -324,6 +326,7 @@ def test_running_client_waits_for_a_restore_in_place(postgres, tmp_path):
 
 
 @pytest.mark.parametrize("witness", ["client", "operator"])
+@pytest.mark.slow
 def test_restored_file_system_is_noticed_by_a_running_client_or_by_the_command(witness):
     with installed(PostgresServer, {"fsync": "off"}) as server, connect(server.url) as client:
         data, copy = server.directory / "data", server.directory / "copy"
@@ -349,6 +352,7 @@ def test_restored_file_system_is_noticed_by_a_running_client_or_by_the_command(w
             assert not new.lock("x").acquire(0)
 
 
+@pytest.mark.slow
 def test_short_lived_clients_add_up_the_time_for_which_grants_are_withheld(postgres, alone):
     left = f"SELECT withheld_ms FROM {role_of(alone)}.quorate_kv_head"
     with connect(f"{alone}&max_lease=2") as client:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import _thread
 import asyncio
 import contextlib
@@ -32,6 +33,35 @@ async def wait_until_set(event: asyncio.Event, seconds: float | None) -> None:
         if alarm is not None:
             alarm.cancel()
     event.clear()
+
+
+def _start_native_thread(work: Callable[[], None]) -> None:
+    """Start a daemon thread that is not a greenlet, even if gevent has patched the program."""
+    monkey: Any = sys.modules.get("gevent.monkey")
+    start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
+    start(work, ())
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """Looks names up without an executor, whose threads would keep the program from exiting."""
+
+    async def getaddrinfo(
+        self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
+    ) -> Any:
+        answer: asyncio.Future[Any] = self.create_future()
+
+        def look_up() -> None:
+            try:
+                outcome: Any = _socket.getaddrinfo(host, port, family, type, proto, flags)
+            except Exception as error:
+                outcome = error
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                self.call_soon_threadsafe(lambda: None if answer.done() else answer.set_result(outcome))
+
+        _start_native_thread(look_up)
+        if isinstance(addresses := await answer, Exception):
+            raise addresses
+        return addresses
 
 
 @final
@@ -81,7 +111,7 @@ class LoopThread:
             if self._hub is None:
                 threading.Thread(target=self._work, name="quorate-postgres", daemon=True).start()
             else:
-                sys.modules["gevent.monkey"].get_original(_thread.__name__, "start_new_thread")(self._work, ())
+                _start_native_thread(self._work)
 
     def ask(self, work: Callable[..., Awaitable[T]], *arguments: Any) -> Reply[T]:
         """Run a coroutine function in the loop, and return its result."""
@@ -138,7 +168,7 @@ class LoopThread:
             call()
 
     def _work(self) -> None:
-        with contextlib.closing(asyncio.new_event_loop()) as loop:
+        with contextlib.closing(_Loop()) as loop:
             self._loop = loop
             loop.call_soon(self._make_calls)
             if not self._is_closed:
