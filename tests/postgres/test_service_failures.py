@@ -158,6 +158,30 @@ def test_firewall_that_forgets_all_connections_costs_no_lock_and_no_event(postgr
 
 
 @pytest.mark.slow
+def test_listener_that_stops_reading_stops_no_commit_and_no_watch(postgres):
+    import asyncpg
+
+    # From version 17 on, the queue can be so small that these notifications would fill it.
+    can_shrink = int(postgres.sql("SHOW server_version_num")) >= 170_000
+    key = "k" * 1000
+
+    async def main(server):
+        async with quorate.aio.connect(server.url, timeout=PATIENCE) as client, client.watch(key) as watch:
+            await client.put("ready", b"")
+            stalled = await asyncpg.connect(server.url)
+            await stalled.execute(f"LISTEN {await stalled.fetchval('SELECT channel FROM quorate.quorate_kv_head')}")
+            await stalled.execute("BEGIN")  # it gets no notification until the transaction ends
+            async with quorate.aio.connect(server.url, timeout=PATIENCE) as writer:
+                revisions = [await writer.put(key, b"") for _ in range(200)]
+            assert [(await watch.next(PATIENCE)).revision for _ in revisions] == revisions
+            assert 0 < await stalled.fetchval("SELECT pg_notification_queue_usage()") < 0.2
+            await stalled.close()
+
+    with installed(PostgresServer, {"fsync": "off"} | ({"max_notify_queue_pages": 64} if can_shrink else {})) as server:
+        asyncio.run(main(server))
+
+
+@pytest.mark.slow
 def test_jumps_of_the_clock_neither_end_nor_prolong_a_session():
     if reason := host.missing_tools(["clock"]):
         pytest.skip(reason["clock"])

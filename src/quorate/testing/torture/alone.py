@@ -46,7 +46,8 @@ FAULTS: Final[dict[str, str]] = {
     "worker": "a worker of an app is killed, stopped cleanly, or paused, also while it listens or sends",
 }
 """Every kind of fault, with a description for users."""
-MAX_LEASE: Final = 5.0
+MAX_LEASE: Final = 10.0
+"""The default lease of recipes, which some workloads use."""
 REST_SECONDS: Final = (2.0, 4.0)
 SURVIVE_LOSS: Final = frozenset({"locks", "elections"})
 """The workloads whose claims hold even if acknowledged commits are lost."""
