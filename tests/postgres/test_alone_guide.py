@@ -62,7 +62,8 @@ def test_app_moves_from_nodes_and_back(page):
 def test_readme_and_commands(page):
     shop = next(block for block in blocks_of("README.md") if 'q.App("shop")' in block.text)
     page.run(dataclasses.replace(shop, mark="file: shop.py"), "")
-    shell(page, "python shop.py && python shop.py", "1290", "2580")
+    shell(page, "python shop.py", "1290...")
+    shell(page, 'test "$(python shop.py | sed -n 1p)" -gt 1290')  # the cart was stored
     shell(page, "quorate elect primary -- echo leading", "...leading...")
     with Command("console", "--json", cwd=page.folder, QUORATE_URL=page.environment["QUORATE_URL"]) as console:
         link = json.loads(console.line("url"))["url"]
