@@ -37,7 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--over",
         metavar="SERVER",
-        help="run tests/recipes and tests/api over zookeeper-3.8, etcd-3.5, consul-1.8 or a URL",
+        help="run tests/recipes and tests/api over postgres, zookeeper-3.8, etcd-3.5, consul-1.8 or a URL",
     )
 
 
@@ -129,6 +129,6 @@ def _is_for_service(item: pytest.Item, service: str) -> bool:
         bool(fixtures & {"one_node", "address"})
         and "cluster" not in fixtures
         and not item.get_closest_marker("native")
-        and not (item.get_closest_marker("every_change") and not service.startswith("etcd"))
+        and not (item.get_closest_marker("every_change") and not service.startswith(("etcd", "postgres")))
         and not any(str(value).startswith("embedded") for value in parameters)
     )

@@ -55,6 +55,7 @@ SUBJECTS = {
         "stored-state": ("peers.stored_state:main", "stored increments, hot keys, messages and maps, next to Restate"),
         "http": ("peers.http_routes:main", "stored calls through the router, next to a route by hand and Restate"),
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
+        "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {

@@ -16,6 +16,7 @@ import quorate.aio
 from backends.conftest import SETTINGS
 from backends.servers import Cluster
 from node.clusters import PATIENT, free_sockets
+from quorate.testing import PostgresServer
 
 WAYS = ("embedded", "remote")
 FACES = ("threads", "asyncio")
@@ -124,6 +125,9 @@ def shared_node(over: str | None) -> Iterator[Any]:
     """Yield what the tests of a folder share: a node, or the service that ``--over`` names by its kind or address."""
     if over is not None and "://" in over:
         yield ExternalService(over)
+    elif over == "postgres":
+        with PostgresServer({"fsync": "off", "max_connections": 500}) as server:
+            yield ExternalService(f"{server.url}?max_lease=3600&namespace=")  # tests append a prefix
     elif over is not None:
         with Cluster(over, settings=SETTINGS.get(over)) as cluster:
             yield ExternalService(cluster.url)

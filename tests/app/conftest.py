@@ -78,6 +78,8 @@ def address(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.fixture
 def url(address: str) -> str:
     """The URL of the cluster, with a separate namespace for each test."""
+    if address.startswith("postgres"):  # the path is the database, and an app's name is unique in its schema
+        return f"{address}{'&' if '?' in address else '?'}schema=test_{next(_numbers)}"
     return f"{address}/test-{next(_numbers)}"
 
 

@@ -18,6 +18,7 @@ LAYERS = [
     {"engine"},
     {"node"},
     {"client"},
+    {"postgres"},
     {"backends"},
     {"recipes"},
     {"mapping"},

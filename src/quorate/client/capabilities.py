@@ -13,7 +13,7 @@ class Capabilities:
     """The guarantees of the service behind a client. The page "Backends" explains each line."""
 
     service: str
-    """``"quorate"``, ``"zookeeper"``, ``"consul"`` or ``"etcd"``."""
+    """``"quorate"``, ``"postgresql"``, ``"zookeeper"``, ``"consul"`` or ``"etcd"``."""
     exactly_once: bool
     """If an answer is lost, the request is repeated without being applied twice, as long as its session lives."""
     watch: str

@@ -47,7 +47,7 @@ class Place:
     def refresh(self) -> Flow[None]:
         """Read the front of the line, and choose the place to watch."""
         # ZooKeeper and Consul send all names below a prefix anyway.
-        is_paged = self._name.context.backend.capabilities.service in ("quorate", "etcd")
+        is_paged = self._name.context.backend.capabilities.service in ("quorate", "etcd", "postgresql")
         page = yield from self._read(self._name.key(b"w/"), FRONT if is_paged else 0)
         self.front = [row.key for row in page.rows[:FRONT]]
         if self._watched is not None and not self.is_at_front:

@@ -334,7 +334,7 @@ class Consumer:
         last: bytes | None = None  # the next row shows whether this item has a claim
         revision = 0
         # ZooKeeper and Consul send all names below a prefix anyway.
-        limit = PAGE_ROWS if backend.capabilities.service in ("quorate", "etcd") else 0
+        limit = PAGE_ROWS if backend.capabilities.service in ("quorate", "etcd", "postgresql") else 0
         while True:
             page = yield from backend.range(start, end, limit, local, self._query_seconds(), keys_only=True)
             for row in page.rows:

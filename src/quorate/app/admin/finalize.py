@@ -8,7 +8,7 @@ from quorate.app.admin.connection import Admin
 from quorate.app.admin.receipts import Released, release_receipts
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import ERASING_FORMAT, MARKERS, RUNS_FORMAT
-from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog
+from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 
 __all__ = ["Finalized", "finalize"]
 
@@ -25,7 +25,7 @@ async def finalize(admin: Admin, url: str) -> Finalized:
     record = await StoreRecord.read(admin.client)
     record.check_finished(admin.name)
     is_database = record.identity != CLUSTER and not record.is_custom
-    with open_catalog(admin.name, url if is_database else CLUSTER) as catalog:
+    with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         if catalog is not None:
             await record.open_rows(catalog)
         elif is_database:

@@ -11,7 +11,7 @@ import msgspec
 from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.admin.requests import Entries, Keys, Load, Read, Scan
 from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row, StateStore
-from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog
+from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
 from quorate.errors import LimitExceeded, Unreachable
 
@@ -79,8 +79,9 @@ async def open_reader(admin: Admin, url: str = CLUSTER) -> AsyncIterator[Reader]
     if record.identity == CLUSTER:
         yield ClusterStore(admin.client)
         return
-    with open_catalog(admin.name, url) as catalog:
-        if catalog is None:
+    store = store_of(admin.client, url)
+    with open_catalog(admin.name, store) as catalog:
+        if catalog is None or (store != url and catalog.shown != record.shown):
             yield WorkerReader(admin)
         else:
             yield catalog.open_store(await record.find_registration(catalog), record.cluster)
@@ -92,7 +93,7 @@ async def open_rows(admin: Admin, record: StoreRecord, url: str) -> AsyncIterato
     if record.identity == CLUSTER:
         yield ClusterRows(admin.client, admin.table.declarations)
         return
-    with open_catalog(admin.name, url) as catalog:
+    with open_catalog(admin.name, store_of(admin.client, url)) as catalog:
         if catalog is None:
             raise record.other_store(admin.name)
         yield await record.open_rows(catalog)

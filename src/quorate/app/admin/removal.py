@@ -33,7 +33,7 @@ from quorate.app.placement.table import (
 )
 from quorate.app.placement.watcher import read_workers
 from quorate.app.state.store import BulkStore, Row
-from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog
+from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import InvalidArgument, Rejected
@@ -62,7 +62,7 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
     if component is not None or job is not None:
         record.check_finished(admin.name)
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
-    with open_catalog(admin.name, url if is_database else CLUSTER) as catalog:
+    with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         removal = Removal(admin, record, catalog, component, job)
         await removal.check_undeclared()
         if is_database and catalog is None:

@@ -1,41 +1,16 @@
-"""Ways to wait that asyncio lacks. Before Python 3.12, its ``wait_for()`` loses a cancellation that arrives together
-with the result, so that a loop around it never ends."""
+"""Ways to wait that asyncio lacks."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Awaitable, Coroutine, Iterable
-from typing import Any, TypeVar, cast
+from collections.abc import Awaitable, Iterable
+from typing import TypeVar, cast
+
+from quorate.client.waiting import wait_for
 
 __all__ = ["gather_all", "wait_for"]
 
 T = TypeVar("T")
-
-if sys.version_info >= (3, 12):
-    from asyncio import wait_for
-else:
-
-    async def wait_for(coroutine: Coroutine[Any, Any, T], timeout: float | None) -> T:
-        """Return the result of a coroutine. Cancels it after ``timeout`` seconds, and raises TimeoutError."""
-        task = asyncio.get_running_loop().create_task(coroutine)
-        try:
-            done, _ = await asyncio.wait([task], timeout=timeout)
-        except asyncio.CancelledError:
-            await _cancel(task)
-            raise
-        if not done:
-            await _cancel(task)
-            if task.cancelled():
-                raise asyncio.TimeoutError
-        return task.result()
-
-    async def _cancel(task: asyncio.Task[Any]) -> None:
-        """Cancel a task and wait until it has ended."""
-        task.cancel()
-        await asyncio.wait([task])
-        if not task.cancelled():
-            task.exception()  # marks it as retrieved
 
 
 async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:

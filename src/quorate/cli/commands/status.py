@@ -92,7 +92,7 @@ def _summarize_errors(members: list[dict[str, Any]]) -> str:
 
 
 def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json: bool) -> None:
-    """Show the status of ZooKeeper, Consul or etcd."""
+    """Show the status of PostgreSQL, ZooKeeper, Consul or etcd."""
     with connect(url) as client:
         service = client.capabilities.service
         if prometheus:

@@ -120,6 +120,7 @@ def run(
             ) from None
         code = run_cluster(directory, worker_command(settings, *options), with_console=with_console)
         raise SystemExit(0 if code == 130 else code)  # Ctrl-C is the normal way to stop
+    os.environ[VARIABLE] = settings.url  # like the store
     if with_console:
         link = click.get_current_context().with_resource(console_process(settings.url))
         click.echo(f"console: {link}", err=True)

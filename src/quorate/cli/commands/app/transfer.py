@@ -108,7 +108,7 @@ def migrate(
 
     async def work(transfer: Transfer, source: Place) -> int:
         if to_url in (None, url):
-            with open_catalog(name, to_store or store) as catalog:
+            with open_catalog(name, source.app.store_of(to_store or store)) as catalog:
                 return await transfer.migrate(source, Place(source.app, catalog))
         async with _open_place(name, to_url, to_store or store, timeout) as target:
             return await transfer.migrate(source, target)
@@ -140,11 +140,11 @@ async def _open_place(name: str, url: str | None, store: str, timeout: float) ->
     from quorate.app import App
     from quorate.app.admin.stopped import StoppedApp
     from quorate.app.admin.transfer import Place
-    from quorate.app.stores.binding import open_catalog
+    from quorate.app.stores.binding import open_catalog, store_of
 
     App(name)  # checks the name
-    with open_catalog(name, store) as catalog:
-        async with aio.connect(url, timeout=timeout) as client:
+    async with aio.connect(url, timeout=timeout) as client:
+        with open_catalog(name, store_of(client, store)) as catalog:
             yield Place(await StoppedApp.read(client, name), catalog)
 
 

@@ -134,7 +134,7 @@ def _cancel_on_signal() -> Iterator[None]:
 def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
     """Return the command that starts ``quorate app run`` with these settings. It dies with this process."""
     options = {
-        "--url": settings.url,
+        "--url": None if settings.url == os.environ.get("QUORATE_URL") else settings.url,  # it may have a password
         "--name": settings.name or None,
         "--listen": settings.listen,
         "--advertise": settings.advertise,
