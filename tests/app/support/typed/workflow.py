@@ -55,3 +55,33 @@ async def main() -> list[str]:
     await order.charge(5)  # wrong: a handle has no steps
     cents: int = await order.result(timeout=30)  # wrong: the result is text
     return [str(cents), await order.result(), *[run.id async for run in app.runs(Checkout, status="stuck")]]
+
+
+model = app.limit("model", concurrency=20, rate=q.Rate(50, per=timedelta(seconds=1)))
+
+
+@app.workflow(limit=app.limit("imports", per_group=3))
+class Import(q.Workflow[list[str], int]):
+    progress = q.Output(Payment)
+
+    async def run(self, chunks: list[str]) -> int:
+        await self.progress.emit(Payment("p"))
+        await self.progress.emit("p")  # wrong: the item is a payment
+        await q.map(self.measure, [1], window=2)  # wrong: the items are text
+        outcomes: list[int | Exception] = await q.map(self.measure, chunks, window=2, return_exceptions=True)
+        return len(outcomes) + sum(await q.map(self.measure, chunks, window=2))
+
+    @q.step(limit=model)
+    async def measure(self, chunk: str) -> int:
+        async with model.acquire(group="a", priority=1, timeout=5):
+            return len(chunk)
+
+
+async def follow() -> int:
+    run = Import.at("1")
+    await run.start(["a"], group="acme", priority=1, after=60, deadline=timedelta(days=1))
+    await run.start(["a"], priority=1.5)  # wrong: a priority is a whole number
+    async for number, item in run.events(Import.progress, after=3):
+        print(item.id)  # wrong: it may be a Retried
+        print(number + 1, item.numbers if isinstance(item, q.Retried) else item.id)
+    return await run.execute(["a"], group="acme")
