@@ -7,7 +7,7 @@ import contextlib
 import sys
 import time
 
-from dbos import DBOS
+from dbos import DBOS, DBOSClient
 
 from peers.durable.common import python
 from peers.durable.dbos import launch
@@ -34,8 +34,6 @@ ask_step, workflow = DBOS.step()(ask), DBOS.workflow(name="run")(run)
 
 async def drain(workers: int, runs: int) -> list[tuple[float, float]]:
     """Enqueue runs, then start the workers, and return when each step began and ended."""
-    from dbos import DBOSClient
-
     with PostgresServer({"max_connections": 400}) as database, contextlib.ExitStack() as stack:
         launch(database.url, "setup")
         await DBOS.register_queue_async("model", concurrency=PLACES, polling_interval_sec=POLL_SECONDS)
@@ -43,10 +41,10 @@ async def drain(workers: int, runs: int) -> list[tuple[float, float]]:
         client = DBOSClient(system_database_url=database.url)
         stack.callback(client.destroy)
         options = {"queue_name": "model", "workflow_name": "run", "app_version": "1"}
-        handles = await asyncio.to_thread(lambda: [client.enqueue(options) for _ in range(runs)])
+        handles = [client.enqueue(options) for _ in range(runs)]
         for number in range(workers):
             stack.enter_context(python("peers.durable.dbos_queue", database.url, f"worker {number}"))
-        return await asyncio.to_thread(lambda: [tuple(handle.get_result()) for handle in reversed(handles)])
+        return [tuple(handle.get_result()) for handle in reversed(handles)]
 
 
 async def work(url: str, name: str) -> None:

@@ -55,3 +55,16 @@ def test_bounds_hold_and_no_place_stays_free(seed):
         queue.remove(waiter)
         assert waiter.state == RELEASED
     assert not any((queue.holders, queue.lanes, queue._held, queue._turns, queue._priorities, queue._full))
+
+
+def test_hundred_thousand_groups_take_turns_and_leave_nothing_behind():
+    queue, groups = WaitQueue(Bounds(1000, 1)), list(map(str, range(100_000)))
+    for number, group in enumerate([*groups, "0", "0"]):
+        queue.add(Waiter("", group, 0, 0.0, number))
+    served = []
+    while granted := queue.grant(1000, 0.0):
+        served += [waiter.group for waiter in granted]
+        for waiter in granted:
+            queue.remove(waiter)
+    assert served == [*groups, "0", "0"]
+    assert not any((queue.lanes, queue._held, queue._turns, queue._full))

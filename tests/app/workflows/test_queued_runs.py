@@ -1,6 +1,8 @@
 """A run is queued until its time and until its workflow's limit admits it."""
 
 import asyncio
+import os
+import subprocess
 from datetime import timedelta
 from typing import Literal
 
@@ -16,6 +18,7 @@ from quorate.testing import run_app
 
 pytestmark = pytest.mark.portable
 
+OLD_PYTHON = os.environ.get("QUORATE_735118FA_PYTHON")
 ONE = {"concurrency": 1}
 
 
@@ -216,6 +219,30 @@ async def test_bad_option_is_refused(world, options):
     with pytest.raises(InvalidArgument, match=f"invalid {next(iter(options))}=") as raised:
         await world.start(world.Flow, "run", **options)
     assert len(str(raised.value)) < 200
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_735118FA_PYTHON is not set")
+def test_program_of_the_last_release_reads_a_queued_run(url):
+    async def main():
+        async with (world := Limited(None, ONE)).app.run(url):
+            await world.start(world.Job, "run", after=1000, group="a")
+            command = [
+                OLD_PYTHON,
+                "-I",
+                "-m",
+                "quorate",
+                "app",
+                "runs",
+                "show",
+                "limited",
+                "Job",
+                "run",
+                f"--url={url}",
+            ]
+            return await asyncio.to_thread(subprocess.check_output, [*command, "--timeout=60"], text=True)
+
+    assert "status: running" in asyncio.run(main())
 
 
 @limited(None, ONE)

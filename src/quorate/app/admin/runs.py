@@ -27,7 +27,7 @@ __all__ = [
     "to_document",
 ]  # fmt: skip
 
-STATUSES: Final = ("stuck", *(status for status in get_args(Status) if status != "stuck"))
+STATUSES: Final = ("stuck", "queued", "running", "completed", "failed", "canceled")
 """Stuck runs come first, because they need an operator."""
 RESUMABLE: Final = ("stuck", "failed")
 PAGE_RUNS: Final = 500

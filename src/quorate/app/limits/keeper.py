@@ -61,6 +61,7 @@ __all__ = ["Keeper"]
 GRANTS_MAX: Final = 200
 """How many places are granted in one pass of the event loop."""
 SHOWN_MAX: Final = 100
+RIVALS_MAX: Final = 1000
 _RUNS: Final = "runs"
 _FOREVER: Final = Retry(attempts=None)
 
@@ -313,7 +314,7 @@ class Keeper(Component[None]):
             [group] if group is not None else (lane.group for lane in queue.lanes.values() if not lane.oldest.session)
         )
         is_full, by_group = len(queue.holders) >= (queue.bounds.concurrency or math.inf), dict[str, list[Waiter]]()
-        for holder in queue.holders:
+        for holder in queue.holders if group is None else [one for one in queue.holders if one.group == group]:
             by_group.setdefault(holder.group, []).append(holder)
         found = (
             (one, by_group[one] if queue.is_full(one) else list(queue.holders))
@@ -323,7 +324,7 @@ class Keeper(Component[None]):
         return [
             (one, [holder.name for holder in holders])
             for one, holders in itertools.islice(found, SHOWN_MAX if queue.bounds.per_group else 1)
-            if not any(holder.session for holder in holders)
+            if len(holders) <= RIVALS_MAX and not any(holder.session for holder in holders)
         ]
 
     def summary(self) -> LimitStatus:
