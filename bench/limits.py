@@ -199,9 +199,9 @@ async def measure_queue(store: str, count: int) -> tuple[float, float]:
 
     Only the first thousand are whole runs. The others are their rows in the limit, which is all that a worker reads.
     """
-    runs = [Queued.at(f"run {number}", timeout=PATIENCE) for number in range(FEW)]
     with ProcessCluster(3) as cluster:
         async with app.connect(cluster.url):
+            runs = [Queued.at(f"run {number}", timeout=PATIENCE) for number in range(FEW)]
             keeper = jobs.definition.reference(None, PATIENCE)
             with worker(cluster.url, store):
                 await keeper.pause(3600)
