@@ -38,8 +38,8 @@ from quorate.app.limits.records import (
     VERSION,
     WAITING,
     Bounds,
-    Holder,
     Lane,
+    LimitHolder,
     LimitRecord,
     LimitStatus,
     Turns,
@@ -298,7 +298,7 @@ class Keeper(Component[None]):
         """Return the status."""
         workers, now = {worker.session: worker.name for worker in self._table.workers.values()}, self._clock.now()
         holders = (
-            Holder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
+            LimitHolder(one.name if one.session else _describe_run(one.name), one.group, one.priority, worker)
             for one in itertools.islice(self._queue.holders, SHOWN_MAX)
             for worker in [workers.get(one.session, "")]
         )

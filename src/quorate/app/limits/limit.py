@@ -20,7 +20,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import wait
 from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
 
-__all__ = ["Limit", "Place", "Rate", "define_keeper", "open_desks", "retired_limits"]
+__all__ = ["Limit", "LimitBlock", "Rate", "define_keeper", "open_desks", "retired_limits"]
 
 COUNT_MAX: Final = 1_000_000_000
 TIMEOUT_SECONDS_MIN: Final = 0.25
@@ -75,7 +75,7 @@ class Limit:
         self.desks: Final[dict[object, Desks]] = {}
         """Those of the workers in this process, by the threads of their runtime, which its copies share."""
 
-    def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> Place:
+    def acquire(self, *, group: str | None = None, priority: int = 0, timeout: Duration | None = None) -> LimitBlock:
         """Hold a place in a call or a job: ``async with model.acquire():``, or ``with`` in a plain ``def``.
 
         ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
@@ -83,7 +83,7 @@ class Limit:
         Raises InvalidArgument. Entering the block raises WaitTimeout, and ConfigError in a process that is no worker.
         """
         seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
-        return Place(self, check_group(group), check_priority(priority), seconds)
+        return LimitBlock(self, check_group(group), check_priority(priority), seconds)
 
     async def pause(self, duration: Duration) -> None:
         """Hold back all new starts for a ``duration``, as a provider's ``Retry-After`` asks. A longer pause stays.
@@ -109,7 +109,7 @@ class Limit:
 
 
 @final
-class Place:
+class LimitBlock:
     """The result of :meth:`Limit.acquire`; a context manager for one block."""
 
     def __init__(self, limit: Limit, group: str, priority: int, seconds: float) -> None:

@@ -13,8 +13,23 @@ import msgspec
 from quorate.errors import InvalidArgument
 
 __all__ = [
-    "GRANTED", "PREFIX", "RELEASED", "STARTED", "VERSION", "WAITING", "Bounds", "Holder", "Lane", "LimitRecord",
-    "LimitStatus", "Turns", "Waiter", "check_group", "check_priority", "name_run", "split_run",
+    "GRANTED",
+    "PREFIX",
+    "RELEASED",
+    "STARTED",
+    "VERSION",
+    "WAITING",
+    "Bounds",
+    "Lane",
+    "LimitHolder",
+    "LimitRecord",
+    "LimitStatus",
+    "Turns",
+    "Waiter",
+    "check_group",
+    "check_priority",
+    "name_run",
+    "split_run",
 ]  # fmt: skip
 
 VERSION: Final = 1
@@ -122,7 +137,7 @@ class LimitRecord(msgspec.Struct, omit_defaults=True):
     """For a rate: the recent starts, and the tickets that had a place but had not reported their start."""
 
 
-class Holder(msgspec.Struct, frozen=True):
+class LimitHolder(msgspec.Struct, frozen=True):
     """A step, a block of ``acquire()`` or a run that has a place. ``worker`` is empty for a run."""
 
     name: str
@@ -159,5 +174,5 @@ class LimitStatus(msgspec.Struct, frozen=True):
     """How much longer the limit is paused."""
     missing_workers: tuple[str, ...] = ()
     """After a move, the limit grants nothing until these workers have named their holders."""
-    holders: tuple[Holder, ...] = ()
+    holders: tuple[LimitHolder, ...] = ()
     lanes: tuple[Lane, ...] = ()
