@@ -132,13 +132,14 @@ async def fair(options: argparse.Namespace) -> None:
 
 async def unbound(options: argparse.Namespace) -> None:
     async def measure(is_limited: bool) -> float:
+        began, count = time.monotonic(), 0
+
         def calls() -> Iterable[None]:
             nonlocal count
             while time.monotonic() < began + options.seconds:
                 count += 1
                 yield None
 
-        began, count = time.monotonic(), 0
         await for_each(lambda _: Count.at(new_id(), timeout=PATIENCE).execute(is_limited), calls())
         return 10 * count / (time.monotonic() - began)
 

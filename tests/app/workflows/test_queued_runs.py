@@ -19,6 +19,19 @@ from quorate.testing import run_app
 pytestmark = pytest.mark.portable
 
 OLD_PYTHON = os.environ.get("QUORATE_735118FA_PYTHON")
+OLD_CALLER = """
+import sys
+import quorate.app as q
+
+app = q.App("limited")
+
+@app.workflow(slots=4)
+class Job(q.Workflow[str, str]):
+    async def run(self, input: str) -> str: ...
+
+with app.connect_sync(sys.argv[1]) as running:
+    print(running.call(Job.at("run", timeout=60).status()).status)
+"""
 ONE = {"concurrency": 1}
 
 
@@ -227,22 +240,10 @@ def test_program_of_the_last_release_reads_a_queued_run(url):
     async def main():
         async with (world := Limited(None, ONE)).app.run(url):
             await world.start(world.Job, "run", after=1000, group="a")
-            command = [
-                OLD_PYTHON,
-                "-I",
-                "-m",
-                "quorate",
-                "app",
-                "runs",
-                "show",
-                "limited",
-                "Job",
-                "run",
-                f"--url={url}",
-            ]
-            return await asyncio.to_thread(subprocess.check_output, [*command, "--timeout=60"], text=True)
+            command = [OLD_PYTHON, "-I", "-c", OLD_CALLER, url]
+            return await asyncio.to_thread(subprocess.check_output, command, text=True)
 
-    assert "status: running" in asyncio.run(main())
+    assert asyncio.run(main()).split() == ["running"]
 
 
 @limited(None, ONE)
