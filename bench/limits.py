@@ -12,6 +12,7 @@ import asyncio
 import collections
 import contextlib
 import importlib
+import itertools
 import os
 import signal
 import statistics
@@ -24,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from common.commands import main as start
-from peers.durable.common import PATIENCE, python, until
+from peers.durable.common import PATIENCE, python, until, when_ready
 from peers.durable.limited import PLACES, SLOTS, Ask, Count, Counter, Hold, Queued, Speak, app, jobs, model, single
 from quorate.app.limits.records import name_run
 from quorate.testing import PostgresServer, ProcessCluster
@@ -195,33 +196,48 @@ async def tokens(options: argparse.Namespace) -> None:
     )
 
 
-async def measure_queue(store: str, count: int) -> tuple[float, float]:
-    """Return the megabytes of a new worker, and the median milliseconds from the step of one run to that of the next.
+async def fill_queue(url: str, store: str, count: int) -> None:
+    """Only the first thousand are whole runs. The others are rows of the limit, which is all that a worker reads."""
+    async with app.connect(url):
+        keeper = jobs.definition.reference(None, PATIENCE)
+        with worker(url, store):
+            await keeper.pause(3600)
+            await for_each(lambda id: Queued.at(str(id), timeout=PATIENCE).start(None, group="tenant"), range(FEW))
+            await wait_for_status(jobs, lambda status: status.queued_runs == FEW)
+            names = (name_run("Queued", new_id()[:8], f"run {number}") for number in range(FEW, count))
+            await for_each(lambda name: keeper.enqueue(name, "tenant", 0, time.time()), names)
 
-    Only the first thousand are whole runs. The others are their rows in the limit, which is all that a worker reads.
-    """
-    with ProcessCluster(3) as cluster:
-        async with app.connect(cluster.url):
-            runs = [Queued.at(f"run {number}", timeout=PATIENCE) for number in range(FEW)]
-            keeper = jobs.definition.reference(None, PATIENCE)
-            with worker(cluster.url, store):
-                await keeper.pause(3600)
-                await for_each(lambda run: run.start(None, group="tenant"), runs)
-                names = (name_run("Queued", new_id()[:8], f"run {number}") for number in range(FEW, count))
-                await for_each(lambda name: keeper.enqueue(name, "tenant", 0, time.time()), names)
-                await wait_for_status(jobs, lambda status: status.queued_runs == count)
-            with worker(cluster.url, store) as process:
-                await keeper.pause(None)
-                await runs[300].result()
-                status = Path(f"/proc/{process.pid}/status").read_text()
-                times = sorted([await run.result() for run in runs[:200]])
-    gaps = [later - earlier for earlier, later in zip(times, times[1:], strict=False)]  # noqa: RUF007
+
+async def measure_queue(url: str, store: str) -> tuple[float, float]:
+    """Return the megabytes of a new worker, and the median milliseconds between the steps of two runs."""
+    async with app.connect(url):
+        keeper = jobs.definition.reference(None, PATIENCE)
+        with worker(url, store) as process:
+            queued, began = (await keeper.look()).queued_runs, time.monotonic()
+            await keeper.pause(None)
+            await wait_for_status(jobs, lambda status: status.queued_runs < queued - 60)
+            await keeper.pause(3600)
+            status = Path(f"/proc/{process.pid}/status").read_text()
+            ended = await when_ready(list_completed)
+            times = sorted([await Queued.at(id, timeout=PATIENCE).result() for id in ended])
+    gaps = [later - earlier for earlier, later in itertools.pairwise(times) if earlier > began]
     return int(status.partition("VmRSS:")[2].split()[0]) / 1e3, 1e3 * statistics.median(gaps)
 
 
+async def list_completed() -> list[str]:
+    return [run.id async for run in app.runs(Queued, status="completed")]
+
+
 async def queued(options: argparse.Namespace) -> None:
-    with PostgresServer() as database:
-        few, many = [await measure_queue(database.store_url(f"s{count}"), count) for count in (FEW, options.queued)]
+    """Two apps take turns. Each has its own cluster of one node, and its own tables."""
+    with PostgresServer() as database, ProcessCluster(1) as first, ProcessCluster(1) as second:
+        setups = (first.url, database.store_url("few")), (second.url, database.store_url("many"))
+        for setup, count in zip(setups, (FEW, options.queued), strict=True):
+            await fill_queue(*setup, count)
+        rounds = [[await measure_queue(*setup) for setup in setups] for _ in range(3)]
+    few, many = (
+        [statistics.median(column) for column in zip(*side, strict=True)] for side in zip(*rounds, strict=True)
+    )
     row(f"{options.queued:,} queued runs over {FEW:,}, on PostgreSQL: a worker's MB", many[0], few[0], ".0f")
     row("the same: ms to admit one", many[1], few[1], ".1f")
 

@@ -85,6 +85,7 @@ async def test_call_that_waits_for_a_rate_lets_the_clock_advance(world):
     assert await second == "second"
 
 
+@pytest.mark.own_store
 def test_job_that_waits_for_a_rate_lets_the_clock_advance():
     world = Limited({"rate": q.Rate(1, per=60)})
 

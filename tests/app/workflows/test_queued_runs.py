@@ -261,6 +261,7 @@ async def test_old_callers_see_a_queued_run_as_running(world):
     assert status.waits[0].startswith("its start at 20")
 
 
+@pytest.mark.own_store
 @pytest.mark.usefixtures("not_finalized")
 def test_options_need_a_finalized_app_and_declaring_a_limit_finalizes_it():
     async def main():

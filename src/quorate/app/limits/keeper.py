@@ -19,6 +19,7 @@ import functools
 import heapq
 import itertools
 import math
+import operator
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -117,9 +118,11 @@ class Keeper(Component[None]):
         async for name, run in state.map(_RUNS, Waiter).items():
             run.name = name
             runs.append(run)
-        for run in sorted(runs, key=lambda run: (run.since, run.number)):
+        for field_name in ("number", "since"):  # a key of both would take a tuple for each run
+            runs.sort(key=operator.attrgetter(field_name))
+        for run in runs:
             self._add_run(run)
-        self._numbers = itertools.count(max((run.number for run in runs), default=0) + 1)
+        self._last = runs[-1] if runs else None
         self._hold = self._activation.hold(self)
         self.desks.keepers[self] = None
         self.check_table()
@@ -240,7 +243,9 @@ class Keeper(Component[None]):
     async def enqueue(self, name: str, group: str, priority: int, since: float) -> None:
         """Let a run wait for its place."""
         if name not in self._runs:
-            self._add_run(run := Waiter(name, group, priority, since, next(self._numbers)))
+            number = self._last.number + 1 if self._last is not None and self._last.since == since else 0
+            run = self._last = Waiter(name, group, priority, since, number)
+            self._add_run(run)
             self._write(self._changes(run))
             self._grant_soon()
 

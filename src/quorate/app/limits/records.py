@@ -112,7 +112,7 @@ class Waiter(msgspec.Struct, array_like=True, gc=False, eq=False):
     priority: int
     since: float
     number: int
-    """Of a ticket within its worker, or of a run within its limit."""
+    """Of a ticket within its worker, or of a run among those with the same time."""
     state: int = WAITING
     session: int = 0
     """That of a ticket's worker, and 0 for a run."""
