@@ -62,3 +62,15 @@ def test_runs_are_listed_by_group_with_and_without_an_index(shell, busy):
     for number in range(5):
         busy.running.call(busy.start(busy.Plain, f"p{number}", script=wait_for_go, group="ab"[number == 4]))
     until(lambda: ids("Plain", "--group=b", "--limit=2") == ["p4"])
+
+
+def test_queue_survives_an_export_and_an_import(url, shell, busy, tmp_path):
+    busy.running.close()
+    shell.run("export limited", str(tmp_path / "state"))
+    shell.run("remove limited --yes")
+    shell.run("import limited", str(tmp_path / "state"))
+    with SyncRunning(lambda: busy.app.run(url)) as running:
+        assert running.call(busy.jobs.status()).queued_runs == 3
+        running.call(busy.Job.at("holder", timeout=30).signal(busy.Job.go, None))
+        running.call(busy.Job.at("a2").result(timeout=30))
+    assert busy.log == ["b1", "a1", "a2"]

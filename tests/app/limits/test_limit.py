@@ -7,6 +7,7 @@ import pytest
 
 import quorate.app as q
 from app.support.apps.limited_app import Limited, limited, results
+from app.support.apps.streaming_app import Streaming
 from app.support.fault_rig import PATIENCE, end_session, until
 from quorate import ConfigError, InvalidArgument
 from quorate.app.placement import plan
@@ -161,6 +162,28 @@ async def test_stricter_value_holds_while_versions_disagree(world):
     async with world.deployed({"concurrency": 2, "per_group": 3, "rate": q.Rate(9)}):
         await until(read_bounds, "2 at once, 1 per group, 9 in 1 s")
     await until(read_bounds, "5 at once, 1 per group")
+
+
+def test_limits_and_outputs_work_over_any_service(url):
+    world, streaming = Limited({"concurrency": 2, "rate": q.Rate(1000)}, {"per_group": 70}), Streaming()
+
+    async def speak(self, input):
+        for number in range(200):
+            await self.words.emit(str(number) * 1000)
+
+    async def main():
+        async with world.app.run(url, name="a", ttl=PATIENCE), streaming.app.run(url, ttl=PATIENCE):
+            await world.jobs.pause(1000)
+            starts = (world.start(world.Job, f"run {number}", group="a", deadline=1000) for number in range(80))
+            runs = await asyncio.gather(*starts)
+            await world.expect(world.jobs, queued_runs=80)
+            await world.jobs.resume()  # more admissions than fit into one commit of Consul
+            await results(runs)
+            await world.expect(world.jobs, admitted_runs=0)
+            assert len(await streaming.words(await streaming.start(speak))) == 200
+
+    asyncio.run(main())
+    assert (len(world.log), world.most[""] <= 2) == (80, True)
 
 
 def test_sync_program_pauses_a_limit_but_holds_no_place(url):
