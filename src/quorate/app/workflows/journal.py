@@ -57,7 +57,7 @@ for the starts of children that a repair has forgotten."""
 _QUEUED: Final = ("admission to the limit", "its start at")
 """What a queued run waits for. The name of no step or wait begins like this."""
 
-Status: TypeAlias = Literal["running", "stuck", "completed", "failed", "canceled", "queued"]
+Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 
 
