@@ -56,6 +56,7 @@ SUBJECTS = {
         "http": ("peers.http_routes:main", "stored calls through the router, next to a route by hand and Restate"),
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
+        "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {

@@ -173,3 +173,17 @@ def test_counter_survives_a_restart(
         for _ in range(2):
             asyncio.run(load("syncobj").serve("a", {"a": f"127.0.0.1:{port}"}))
     assert capsys.readouterr().out == "1\n2\n"
+
+
+def test_celery_task_is_a_workflow_with_a_limit(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    recipe = load("tasks")
+
+    async def main() -> None:
+        async with run_app(recipe.app) as rig:
+            await recipe.publish("may", [f"reader{number}" for number in range(120)])
+            await rig.clock.advance(3600)
+            assert capsys.readouterr().out.count("sending to") == 100
+            await rig.clock.advance(60)
+            assert await recipe.Newsletter.at("may").result(timeout=0) == 120
+
+    asyncio.run(main())
