@@ -25,11 +25,12 @@ LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testin
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
 GUIDE_WORDS_MAX = 1550
 """A page of the guide has one topic."""
-LONG_GUIDES = {"docs/guide/postgresql.md": 2750, "docs/guide/production.md": 2750}
+SEQUELS = {"docs/guide/production.md": ["docs/guide/backup.md"]}
+"""Pages whose examples go on with the machines of another page."""
 EXAMPLES = [
     pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
     for page, text in PAGES.items()
-    if any(map(is_run, blocks(text)))
+    if any(map(is_run, blocks(text))) and not any(page in sequels for sequels in SEQUELS.values())
 ]
 
 
@@ -63,15 +64,16 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
             names = {f"127.0.0.1:{7400 + number}": address for number, address in enumerate(cluster.members.values())}
             url = cluster.url
         session = stack.enter_context(Page(tmp_path, TREE, url, names | PLACES))
-        for block in blocks(PAGES[page]):
-            session.run(block, f"{page}, line {block.line}")
+        for part in page, *SEQUELS.get(page, []):
+            for block in blocks(PAGES[part]):
+                session.run(block, f"{part}, line {block.line}")
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("docs/guide/")])
 def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     """Count as `wc -w` does, with code, comments and the bars of tables."""
     words = len(PAGES[page].split())
-    assert words < LONG_GUIDES.get(page, GUIDE_WORDS_MAX), f"{page} has {words:,} words: split it by topic"
+    assert words < GUIDE_WORDS_MAX, f"{page} has {words:,} words: split it by topic"
 
 
 def test_readme_links_to_every_page() -> None:

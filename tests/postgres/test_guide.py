@@ -14,7 +14,8 @@ from quorate.testing.processes import reserve_port
 
 pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
-EXAMPLES = list(blocks((TREE / "docs/guide/postgresql.md").read_text(encoding="utf-8")))
+PAGES = [TREE / "docs/guide" / name for name in ("postgresql.md", "postgresql-recovery.md", "moving-state.md")]
+EXAMPLES = [block for page in PAGES for block in blocks(page.read_text(encoding="utf-8"))]
 
 
 @pytest.fixture

@@ -16,11 +16,12 @@ from quorate.testing import replay
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs/guide/change-a-workflow.md"
+PAGES = [Path(__file__).parents[3] / "docs/guide" / name for name in ("change-a-workflow.md", "repair-runs.md")]
 
 
 def read_blocks(language):
-    return [block.text for block in blocks(PAGE.read_text(encoding="utf-8")) if block.language == language]
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    return [block.text for block in blocks(text) if block.language == language]
 
 
 def replace_once(text, old, new):

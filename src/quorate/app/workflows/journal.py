@@ -1,6 +1,6 @@
 """The stored form of a run: a record, which is the value of its key, and entries in its head and in three maps. Pure.
 
-docs/reference/workflows.md describes the format. Times are in seconds since 1970.
+docs/internals/state.md describes the format. Times are in seconds since 1970.
 """
 
 from __future__ import annotations

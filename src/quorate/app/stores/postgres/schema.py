@@ -1,4 +1,4 @@
-"""The tables of a store, and the functions through which workers use them. docs/guide/postgresql.md describes both.
+"""The tables of a store, and the functions through which workers use them. docs/internals/state.md describes both.
 
 Workers of Quorate 0.2.0 refuse any ``VERSION`` but 1, and use its columns and signatures. A change that keeps those is
 an *upgrade*: it raises ``UPGRADES``, and extends ``UPGRADE``.
