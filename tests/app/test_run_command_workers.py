@@ -111,7 +111,7 @@ def test_activation_that_never_returns_holds_up_nothing_else(url: str, run: Call
         await asyncio.sleep(0)  # all of them are sent
         assert await Page.at("bert", timeout=20.0).visit() == 1, "before the others are given up"
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} == {Overloaded}
+        assert [outcome for outcome in outcomes if not isinstance(outcome, Overloaded)] == []
 
         second = run("second")
         definition = Page.__quorate__

@@ -35,7 +35,8 @@ WORKERS = "quorate-workers"
 
 
 def test_every_rule_has_a_test():
-    tests = Path(__file__).read_text() + (Path(__file__).parents[1] / "postgres" / "test_outage_health.py").read_text()
+    files = "cli/test_alerts.py", "postgres/test_outage_health.py", "app/workflows/test_step_limits.py"
+    tests = "".join((Path(__file__).parents[1] / file).read_text() for file in files)
     assert [name for name in ALERTS if f'"{name}"' not in tests] == []
 
 

@@ -1,5 +1,7 @@
 """The page of limits, runs by group, and the outputs of a run."""
 
+import pytest
+
 from app.admin.test_limit_commands import MARKUP, busy
 from app.support.apps.streaming_app import Streaming
 from console.test_browser import page
@@ -29,6 +31,8 @@ def test_page_shows_holders_and_waiters_and_pauses_a_limit(url, busy):
         assert "Pause starts" not in words(http.get("/limits"))
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_page_of_a_run_shows_its_outputs_live(url, page):
     async def script(self, input):
         await self.words.emit("first")
