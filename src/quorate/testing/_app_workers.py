@@ -15,6 +15,8 @@ from quorate.app.model.context import Context
 from quorate.app.placement.plan import next_plan
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
+from quorate.app.workflows.engine import Engine
+from quorate.app.workflows.program import StepContext
 from quorate.errors import QuorateError
 
 __all__ = ["empty_store", "find_work", "flush_connections", "is_placed", "kill_worker"]
@@ -54,7 +56,7 @@ def find_work(running: Running) -> str:
         return "a reminder or a message"
     if scheduler is not None and not (scheduler.is_waiting or _all_jobs_wait_for_limits(running, scheduler)):
         return "a job"
-    if running.engine is not None and running.engine.busy:
+    if running.engine is not None and not _all_steps_wait_for_limits(running, running.engine):
         return "a step of a workflow"
     if running.desks is not None and running.desks.is_busy:
         return "a limit"
@@ -65,6 +67,13 @@ def find_work(running: Running) -> str:
     if host._ending:
         return "a deactivation"
     return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""
+
+
+def _all_steps_wait_for_limits(running: Running, engine: Engine) -> bool:
+    """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
+    contexts = running.desks.waiting_contexts if running.desks else ()
+    waiting = {one.step_id for one in contexts if isinstance(one, StepContext)}
+    return all(run.waits_only_for(waiting) for run in engine.busy)
 
 
 def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:

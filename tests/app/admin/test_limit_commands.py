@@ -74,3 +74,12 @@ def test_queue_survives_an_export_and_an_import(url, shell, busy, tmp_path):
         running.call(busy.Job.at("holder", timeout=30).signal(busy.Job.go, None))
         running.call(busy.Job.at("a2").result(timeout=30))
     assert busy.log == ["b1", "a1", "a2"]
+
+
+def test_places_of_a_workflow_that_was_removed_and_is_declared_again_are_returned(url, shell, busy):
+    busy.running.close()
+    shell.run("remove limited Job --yes")
+    with SyncRunning(lambda: busy.app.run(url)) as running:
+        run = running.call(busy.start(busy.Job, "a1", "new", group="c"))
+        assert running.call(run.result(timeout=20)) == "new"
+        running.call(busy.expect(busy.jobs, admitted_runs=0, queued_runs=0))

@@ -27,6 +27,7 @@ from quorate.app.delivery.receipts import release_unnamed
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.requests import Prepare, Reindex
 from quorate.app.indexes.writer import IndexWriter
+from quorate.app.limits.records import PREFIX, limit_of_message
 from quorate.app.model.definition import Definition
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
@@ -175,6 +176,8 @@ class RequestHandler:
                 changes = Changes()
                 for entry in entries:
                     message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
+                    if request.action == "drop":
+                        self._check_may_drop(owned, message)
                     if entry.kind == "failed":
                         changes.add(Entry("failed", entry.name, None))
                         if request.action == "retry":  # under a new number: the receiver has skipped the old one
@@ -194,9 +197,21 @@ class RequestHandler:
                 _log.warning("an operator has asked to %s %s of %s", request.action, ids, state.shown)
             return count
 
+    def _check_may_drop(self, owned: OwnedSlot, message: StoredMessage) -> None:
+        if limit := limit_of_message(owned.definition.name, message.component, self._monitor.table.declarations):
+            raise Rejected(
+                f"the message {message.id} was not dropped, because the limit {limit} would lose a place or a queued "
+                "run: remove the cause of its delay, and retry it"
+            )
+
 
 async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -> None:
     """Erase a key between two of its instances."""
+    if owned.definition.name.startswith(PREFIX):
+        raise Rejected(
+            f"{owned.definition.name} was not erased, because its queued runs would wait forever: cancel or end them "
+            "with `quorate app runs`"
+        )
 
     async def erase() -> None:
         if owned.closing:

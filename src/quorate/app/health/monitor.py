@@ -116,7 +116,7 @@ class HealthMonitor:
         """Set if the app keeps its state in the cluster."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
-        self._table = watcher.table
+        self.table: Final = watcher.table
         self._history = History(watcher)
         self._counter = BacklogCounter(self._store, watcher.table, host.environment.runtime.clock)
         self._probe, self._count = _Check(host, self._probe_store), _Check(host, self._count_backlog)
@@ -135,11 +135,11 @@ class HealthMonitor:
             outcomes.mark(now)
         self._probe.refresh(PROBE_SECONDS if self._is_store_up else TICK_SECONDS)
         # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
-        pause = min(max(100 * self._count_seconds * len(self._table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
+        pause = min(max(100 * self._count_seconds * len(self.table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
         if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
             self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
         report = self._facts(backlog_age_max=pause + STALE_SECONDS)
-        self._snapshot = Snapshot(now, judge(self._table, {name: report}), report, unowned_slots(self._table))
+        self._snapshot = Snapshot(now, judge(self.table, {name: report}), report, unowned_slots(self.table))
         return TICK_SECONDS
 
     def close(self) -> None:

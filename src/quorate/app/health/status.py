@@ -158,10 +158,17 @@ class Health(NamedTuple):
     backlog: dict[str, Backlog] | None
 
 
+def _describe_unowned(table: Table, component: str, slots: int) -> str:
+    """A worker hosts a limit that its code lacks only if the limit was there when the worker started."""
+    text = f"{component} has {_count(slots, 'slot')} without an owner"
+    is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
+    return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text
+
+
 def judge(table: Table, reports: Mapping[str, Report | str]) -> Health:
     """Return the verdict on an app. ``reports`` has the report of each worker, or the reason why there is none."""
     reasons = [
-        Reason("no_owner", component, f"{component} has {_count(slots, 'slot')} without an owner")
+        Reason("no_owner", component, _describe_unowned(table, component, slots))
         for component, slots in unowned_slots(table).items()
         if slots
     ]

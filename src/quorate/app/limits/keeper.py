@@ -63,6 +63,7 @@ GRANTS_MAX: Final = 200
 """How many places are granted in one pass of the event loop."""
 SHOWN_MAX: Final = 100
 RIVALS_MAX: Final = 1000
+ASK_SECONDS: Final = 2.0
 _RUNS: Final = "runs"
 _FOREVER: Final = Retry(attempts=None)
 
@@ -124,14 +125,46 @@ class Keeper(Component[None]):
             self._add_run(run)
         self._last = runs[-1] if runs else None
         self._hold = self._activation.hold(self)
+        self._checking = environment.tasks.start(self._forget_removed_runs(runs))
         self.desks.keepers[self] = None
         self.check_table()
+
+    async def _forget_removed_runs(self, runs: list[Waiter]) -> None:
+        """Free the places of runs that were removed with their workflow while no keeper ran.
+
+        They are older than all others of a workflow with that name, so the first run that exists ends the search.
+        """
+        unchecked = self._workflows.keys() & self.desks.host.definitions.keys()
+        for run in runs:
+            if not unchecked:
+                return
+            if (workflow := split_run(run.name)[0]) not in unchecked:
+                continue
+            if await self._exists(run):
+                unchecked.remove(workflow)
+            elif run.name in self._runs and self._may_act():
+                self._count_start(run)  # it may just have ended, with its messages still on their way
+                self._remove_run(run.name)
+                self._write(self._with_record(Changes()))
+                self._grant_soon()
+
+    async def _exists(self, run: Waiter) -> bool:
+        workflow, token, id = split_run(run.name)
+        definition, key = self.desks.host.definitions[workflow], id.encode()
+        reference = self.desks.caller.reference(definition, key, definition.slot_of(key), ASK_SECONDS)
+        while run.name in self._runs:
+            try:
+                return bool(await self.desks.caller.call(reference, definition.methods["has_token"], (token,), {}))
+            except QuorateError:  # noqa: PERF203
+                await asyncio.sleep(ASK_SECONDS)
+        return False
 
     # For the activation and the worker
 
     def close(self) -> None:
         """Grant nothing more, because the instance is being deactivated."""
         self.desks.keepers.pop(self, None)
+        self._checking.cancel()
         if self._alarm is not None:
             self._alarm[1].cancel()
 
@@ -341,10 +374,16 @@ class Keeper(Component[None]):
         return LimitStatus(
             self._name.removeprefix(PREFIX), queue.bounds, running, tickets - running, admitted,
             len(self._runs) - admitted, max(now - since, 0.0), queue.pace(time.monotonic()),
-            max(self._record.paused_until - now, 0.0), tuple(self._missing),
+            max(self._paused_until - now, 0.0), tuple(self._missing),
         )  # fmt: skip
 
     # Granting
+
+    @property
+    def _paused_until(self) -> float:
+        """A limit that no worker declares any more lets its runs go, also if it was paused."""
+        is_retired = self._has_heard_all and self._queue.bounds == Bounds()
+        return 0.0 if is_retired else self._record.paused_until
 
     def _grant_soon(self) -> None:
         if not self._is_pass_due:
@@ -359,8 +398,8 @@ class Keeper(Component[None]):
         queue, now = self._queue, self._clock.now()
         if not (queue.lanes and self._has_heard_all and self._may_act()):
             return
-        if now < self._record.paused_until:
-            self._set_alarm(self._record.paused_until)
+        if now < self._paused_until:
+            self._set_alarm(self._paused_until)
             return
         rooms = [
             (count - len(self._unstarted) - self._starts.count(now, per), per) for count, per in queue.bounds.rates

@@ -5,7 +5,7 @@ Times are in seconds since 1970, by the app's clock.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 import msgspec
@@ -28,6 +28,7 @@ __all__ = [
     "Waiter",
     "check_group",
     "check_priority",
+    "limit_of_message",
     "name_run",
     "split_run",
 ]  # fmt: skip
@@ -62,6 +63,12 @@ def check_priority(priority: int) -> int:
             f"invalid priority={priority!r}: expected a whole number from {-PRIORITY_MAX:,} to {PRIORITY_MAX:,}"
         )
     return int(priority)
+
+
+def limit_of_message(sender: str, receiver: str, components: Container[str]) -> str:
+    """Return the limit that needs a message to be delivered, or an empty text. ``components`` are those of the app."""
+    names = [name for name in (sender, receiver) if name.startswith(PREFIX) and receiver in components]
+    return names[0].removeprefix(PREFIX) if names else ""
 
 
 def name_run(workflow: str, token: str, id: str) -> str:

@@ -81,6 +81,11 @@ class Attempt(BaseAttempt):
         """Whether the user's code is running, and is meant to go on."""
         return self.is_executing and not self.is_stopped
 
+    @property
+    def step_id(self) -> str:
+        """What ``q.step_id()`` returns in this attempt."""
+        return self._id
+
     def _interrupt(self) -> None:
         """Cancel the user's code or the wait for a reply. A thread cannot be canceled, so the attempt waits for it."""
         if self._interruptible is not None:
@@ -285,17 +290,23 @@ class Attempt(BaseAttempt):
     def _start_code(self, context: StepContext, finishes: list[Finish]) -> Awaitable[Any]:
         site, step = self._site, self.step
         program, extensions = site.program, site.program.extensions
-        proceed = functools.partial(step.method.start, self._instance, step.method.decode_arguments(step.arguments))
+        arguments = step.method.decode_arguments(step.arguments)
+        proceed: Callable[[], Awaitable[Any]] = functools.partial(step.method.start, self._instance, arguments)
+        if self.tickets:  # last, because middleware and the emitter may wait, and a rate counts from here
+            proceed = functools.partial(self._start_tickets, proceed)
         if program.outputs:
             emitter = Emitter(site.engine, site.stored, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed)
-        for ticket in self.tickets:
-            ticket.start()
         if not (extensions.middleware or extensions.observers):
-            return proceed()  # type: ignore[no-any-return]
+            return proceed()
         call = CallInfo("step", program.name, self._instance.id, step.name, MappingProxyType(step.headers or {}))
         finishes += extensions.observe(call)
         return resolve(extensions.around(call, proceed))
+
+    def _start_tickets(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        for ticket in self.tickets:
+            ticket.start()
+        return proceed()
 
     def _time_out(self) -> None:
         site, self._is_late = self._site, True

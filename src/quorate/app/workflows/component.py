@@ -69,7 +69,7 @@ IDLE_SECONDS: Final = 10.0
 PAGE_BYTES: Final = 1 << 20
 _INTERNAL: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
-    "record",
+    "record", "has_token",
 )  # fmt: skip
 """Middleware and observers do not see these."""
 _LATER_NAMES: Final = {"resume", "events", "execute", "_execute", "__getattr__"}
@@ -391,6 +391,14 @@ class Runs(Component[str]):
             if fields := await admission.admit(stored, program, must_confirm, self.engine.clock.now()):
                 await self._wake(**fields)
 
+    @read
+    async def has_token(self, token: str) -> bool:
+        """Return whether the run waits for a limit, or has its place, under this token. A "no" is final."""
+        stored = await self._load()
+        has_token = stored.exists and stored.record.token == token
+        await stored.state.wait_until_durable()
+        return has_token
+
     @stream
     async def record(self) -> AsyncIterator[RunRecord]:
         """Yield the record, for the search for a deadlock."""
@@ -459,7 +467,7 @@ class Runs(Component[str]):
 
     async def _would_be_stuck(self) -> bool:
         """Return whether the run waits, and this worker's code does not match its journal."""
-        if self._driver is not None or not self._stored.record.is_waiting:
+        if self._driver is not None or self._stored.record.is_queued or not self._stored.record.is_waiting:
             return False
         driver = self._create_driver()
         try:

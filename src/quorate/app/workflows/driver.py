@@ -33,7 +33,7 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
 from typing import Any, Final, Literal, Protocol, TypeAlias, final
 
 from quorate.app.core._core import Batch, Changes, end_turn, take_turn
@@ -177,6 +177,13 @@ class Driver:
     def has_attempts(self) -> bool:
         """Whether the code of a step is running, here or elsewhere, or its outcome has not been stored yet."""
         return bool(self._steps.finished) or any(attempt.is_executing for attempt in self._steps.running.values())
+
+    def waits_only_for(self, step_ids: Container[str]) -> bool:
+        """Return whether the run has nothing to do until one of these steps ends."""
+        steps = self._steps
+        if not (self._is_asleep and steps.running) or (steps.places is not None and steps.places.is_patient):
+            return False
+        return all(isinstance(one, Attempt) and one.step_id in step_ids for one in steps.running.values())
 
     # For the activation
 

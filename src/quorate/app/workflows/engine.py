@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
@@ -42,6 +42,7 @@ class BusyRun(Protocol):
     """The parts of :class:`Driver` that the engine uses."""
 
     def advance(self) -> None: ...
+    def waits_only_for(self, step_ids: Container[str]) -> bool: ...
 
     @property
     def has_attempts(self) -> bool: ...
