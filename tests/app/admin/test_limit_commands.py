@@ -83,3 +83,9 @@ def test_places_of_a_workflow_that_was_removed_and_is_declared_again_are_returne
         run = running.call(busy.start(busy.Job, "a1", "new", group="c"))
         assert running.call(run.result(timeout=20)) == "new"
         running.call(busy.expect(busy.jobs, admitted_runs=0, queued_runs=0))
+
+
+def test_limit_with_runs_is_not_removed(shell, busy):
+    busy.running.close()
+    assert "runs wait for it" in " ".join(shell.run("remove limited limit:jobs --yes", code=None).output.split())
+    shell.run("remove limited limit:model --yes")

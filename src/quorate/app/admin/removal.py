@@ -20,6 +20,7 @@ from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
+from quorate.app.limits.records import PREFIX
 from quorate.app.placement.table import (
     FORMAT,
     PLACES,
@@ -67,6 +68,11 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
         await removal.check_undeclared()
         if is_database and catalog is None:
             raise record.other_store(admin.name)
+        if (component or "").startswith(PREFIX) and (await removal.count())["items"]:
+            raise Rejected(
+                f"cannot remove {removal.target}, because runs wait for it or hold its places: start a worker, and "
+                "let them end or cancel them"
+            )
         yield removal
 
 

@@ -21,6 +21,7 @@ from quorate.app.admin.requests import ParseKey, Settle
 from quorate.app.core._core import sequence_of, slot_of
 from quorate.app.core.records.head import EMPTY, Head, decode_head
 from quorate.app.core.records.messages import PAIR_BYTES, Receipt, StoredMessage
+from quorate.app.limits.records import limit_of_message
 from quorate.app.state.store import Address, Listed, Row
 from quorate.app.values.json import key_fields, timestamp, to_json
 from quorate.client.keys import prefix_end
@@ -223,6 +224,9 @@ class Inspector:
         """
         count = 0
         async for rows in self._select(["failed"] if id == "all" and not waiting else MESSAGE_KINDS, scope, id):
+            if (id, action) == ("all", "drop"):  # a worker would refuse to drop the messages of a limit
+                declared = self.admin.table.declarations
+                rows = [row for row in rows if not limit_of_message(row.component, _message(row).component, declared)]
             flags = await asyncio.gather(*map(self._is_overtaken, rows)) if action == "retry" else []
             overtaken = {row.name for row in itertools.compress(rows, flags)}
             for (sender, _), pair in itertools.groupby(rows, lambda row: (self._address(row), row.name[:PAIR_BYTES])):
