@@ -529,6 +529,7 @@ class InThisTask(Awaitable):
 
 @final
 class Spare(Awaitable):
+    def get_context(self) -> contextvars.Context: ...
     def __getattr__(self, name: str, /) -> Any: ...
 
 @final

@@ -4,7 +4,7 @@ cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio
 cdef object GET_HOOKS = sys.get_asyncgen_hooks, SET_HOOKS = sys.set_asyncgen_hooks
 cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
 
-KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
+cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
 
 
 @cython.final

@@ -15,6 +15,7 @@ cdef bint TASKS_COUNT_CANCELS = hasattr(asyncio.Task, "uncancel")
 
 
 @cython.final
+@cython.internal
 cdef class Idle:
     """The future for which a spare task waits. Unlike one of asyncio's, it can wake its task without a delay."""
 
@@ -45,6 +46,7 @@ cdef class Idle:
             wake_task(self)
 
 
+@cython.internal
 cdef class InvocationCoroutine(Awaitable):
     """What a task runs for an invocation."""
 
@@ -119,6 +121,7 @@ make_awaitable(Spare)
 
 
 @cython.final
+@cython.internal
 cdef class FromFactory(InvocationCoroutine):
     """The coroutine of an invocation whose task comes from the program's task factory."""
 
