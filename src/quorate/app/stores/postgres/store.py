@@ -95,9 +95,9 @@ class PostgresStore:
 
     # Reading
 
-    async def load(self, address: Address) -> tuple[int, bytes]:
+    def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`."""
-        return await self._loads.submit((address.component, address.key))
+        return self._loads.submit((address.component, address.key))
 
     async def _load_group(self, requests: list[_Columns]) -> list[tuple[int, bytes]]:
         results = [(0, b"")] * len(requests)
