@@ -164,6 +164,53 @@ def test_single_waiter_ends_the_session_of_a_dead_holder_after_a_whole_lease(alo
             assert successor.token > token
 
 
+def die_with_lock(url, lease):
+    """Leave the lock "x" to a dead holder, and return its token."""
+    with connect(url) as dead:
+        lock = dead.lock("x", lease=lease)
+        assert lock.acquire(PATIENCE)
+        token = lock.token
+        vanish(dead)
+        until(lambda: not lock.held)
+    return token
+
+
+@pytest.mark.parametrize("timeout", [0, 0.2])
+def test_program_that_does_not_wait_for_a_lease_frees_the_lock_of_a_dead_holder(postgres, alone, timeout):
+    token = die_with_lock(alone, lease=2)
+    postgres.sql(f"UPDATE {role_of(alone)}.quorate_kv_sessions SET renewed_at = now() - interval '1 hour'")
+    arrived = time.monotonic()
+    with connect(alone) as job:
+        lock = job.lock("x")
+        assert lock.acquire(timeout)
+        assert time.monotonic() - arrived >= 2  # the time of day has ended nothing
+        assert lock.token > token
+
+
+def test_command_that_does_not_wait_runs_after_its_holder_has_died(alone):
+    die_with_lock(alone, lease=2)
+    command = [sys.executable, "-m", "quorate", "lock", "--nonblock", "x", "--", "echo", "ran"]
+    environment = {**os.environ, "QUORATE_URL": alone}
+    until(lambda: subprocess.run(command, env=environment, capture_output=True, timeout=PATIENCE).stdout == b"ran\n")
+
+
+@pytest.mark.parametrize("hours", [-1, 1])
+def test_try_takes_no_lock_from_a_live_holder_that_looks_overdue(postgres, alone, hours):
+    with connect(alone) as holder, holder.lock("x") as lock:
+        postgres.sql(f"UPDATE {role_of(alone)}.quorate_kv_sessions SET renewed_at = now() + interval '{hours} hour'")
+        with connect(alone) as job:
+            assert not job.lock("x").acquire(0)
+        holder.put("a", b"", if_fence=("x", lock.token))
+
+
+def test_try_does_not_wait_for_a_holder_that_is_not_overdue(alone):
+    with connect(f"{alone}&max_lease=3600") as dead, connect(alone) as job:
+        lock = dead.lock("x", lease=3600)
+        assert lock.acquire(PATIENCE)
+        vanish(dead)
+        assert not job.lock("x").acquire(0)
+
+
 def test_client_that_only_watches_removes_what_a_dead_one_left(postgres, alone):
     with connect(alone) as dead:
         dead.put("owned", b"mine", session=(session := dead.session(ttl=2)))

@@ -187,6 +187,14 @@ class ServiceSession:
             (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
         return closing
 
+    def outlast_dead_holders(self, name: bytes) -> Flow[bool]:
+        """Wait until holders of a permit that seem dead are gone, if that is up to clients. Return whether one is."""
+        outlast = getattr(self._session, "outlast_owners", None)
+        try:
+            return outlast is not None and bool((yield outlast(*self._layout.directory(name))))
+        except QuorateError:
+            return False
+
     # Opening and losing the session
 
     def _open(self) -> Flow[None]:

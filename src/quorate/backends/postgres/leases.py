@@ -1,8 +1,11 @@
 """Leases, which are the sessions of PostgreSQL, and the *keeper*, which renews its own and ends those of dead clients.
 
-No server process ends a session, and no wall clock is read. A session's row counts its renewals. Every client looks at
+No server process ends a session, and no wall clock does. A session's row counts its renewals. Every client looks at
 all rows, and ends a session whose count has stood still for a whole lease, on that client's monotonic clock and in one
 run of the server. The last renewal was sent before the client first saw its count, so the holder has given up by then.
+
+A program that only tries a lock would exit before that. So it stays if a holder is *overdue*: by the server's time of
+day, its last renewal is more than a lease ago. If that clock is wrong, the program only waits for the next renewal.
 
 Only the thread of the client's loop uses this file, except where a method says otherwise.
 """
@@ -15,7 +18,7 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, final
 
 from quorate.backends.postgres.channel import Channel
@@ -99,6 +102,7 @@ class Keeper:
         """Sessions of this client that could not be ended yet."""
         self._sightings: dict[int, _Sighting] = {}
         self._sighted_at = 0.0
+        self._overdue: set[int] = set()
         self._wake = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
         self._tidying: asyncio.Task[None] | None = None
@@ -211,7 +215,8 @@ class Keeper:
         shortest = min((lease.ttl for lease in self._leases), default=math.inf)
         [(_, rows)] = await self._channel.fetch(_RENEW, arguments, urgent_seconds=max(shortest * SILENCE_SHARE, 1.0))
         now = time.monotonic()
-        sessions = {session: (renewals, ttl_ms) for session, renewals, ttl_ms in rows}
+        sessions = {session: (renewals, ttl_ms) for session, renewals, ttl_ms, _ in rows}
+        self._overdue = {session for session, _, _, is_overdue in rows if is_overdue}
         for lease in renewed:
             # After its deadline, a session may have been ended by a server that this one does not know of.
             if lease.id in sessions and now < lease.deadline:
@@ -253,11 +258,25 @@ class Keeper:
         started = time.monotonic()
         while self._sighted_at < started and self.is_connected:
             await asyncio.sleep(PAUSE_SECONDS)
-        first = {session: self._sightings.get(session) for session in sessions}
-        while self.is_connected and self._may_tidy:
-            if not any(seen and self._sightings.get(session) is seen for session, seen in first.items()):
-                return
-            await asyncio.sleep(PAUSE_SECONDS)
+        await self._outlast(sessions)
+
+    async def overdue(self) -> set[int]:
+        """Return the sessions that were overdue at the last look."""
+        while not self._sighted_at and self.is_connected:
+            await asyncio.sleep(PAUSE_SECONDS / 10)
+        return self._overdue
+
+    async def outlast_overdue(self, sessions: Collection[int]) -> bool:
+        """Outlast those of the sessions that are overdue. Return whether one of the sessions has ended."""
+        await self._outlast(self._overdue.intersection(sessions))
+        return any(session not in self._sightings for session in sessions)
+
+    async def _outlast(self, sessions: Iterable[int]) -> None:
+        for session, seen in [(session, self._sightings.get(session)) for session in sessions]:
+            while seen and self._sightings.get(session) is seen and self.is_connected and self._may_tidy:
+                if time.monotonic() > seen.expires + self._channel.url.timeout:
+                    return  # the database refuses to end it
+                await asyncio.sleep(PAUSE_SECONDS)
 
     def _sight(self, sessions: dict[int, tuple[int, int]], now: float) -> None:
         sightings = {}

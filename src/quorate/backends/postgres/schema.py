@@ -69,7 +69,8 @@ CREATE TABLE {schema}.quorate_kv_sessions (
     session bigint PRIMARY KEY,
     ttl_ms integer NOT NULL,
     renewals bigint NOT NULL,
-    label text NOT NULL
+    label text NOT NULL,
+    renewed_at timestamptz NOT NULL DEFAULT now()
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 """
 
@@ -394,7 +395,8 @@ BEGIN
     COMMIT;
 END $$;
 
--- Renews sessions, and returns all sessions with their renewals and leases. With no session to renew, it only reads.
+-- Renews sessions, and returns all sessions with their renewals, their leases, and 1 if they look overdue by the time of
+-- day. With no session to renew, it only reads.
 CREATE PROCEDURE {schema}.quorate_kv_renew(
     _run text, _seen bigint, _own bigint[], INOUT _revision bigint, INOUT _sessions bigint[]
 ) LANGUAGE plpgsql AS $$
@@ -403,9 +405,13 @@ BEGIN
     _revision := {schema}.quorate_kv_revision(_run, _seen);
     IF _own <> '{}' THEN
         {durably}
-        UPDATE {schema}.quorate_kv_sessions SET renewals = renewals + 1 WHERE session = ANY (_own);
+        UPDATE {schema}.quorate_kv_sessions SET renewals = renewals + 1, renewed_at = now()
+        WHERE session = ANY (_own);
     END IF;
-    _sessions := ARRAY(SELECT ARRAY[session, renewals, ttl_ms] FROM {schema}.quorate_kv_sessions);
+    _sessions := ARRAY(
+        SELECT ARRAY[session, renewals, ttl_ms, (abs(extract(epoch FROM now() - renewed_at)) * 1000 > ttl_ms)::integer]
+        FROM {schema}.quorate_kv_sessions
+    );
     COMMIT;
 END $$;
 

@@ -60,6 +60,16 @@ class PostgresSession:
         """See :class:`~quorate.backends.service.Session`."""
         return time.monotonic() < self._channel.withheld_until
 
+    def outlast_owners(self, start: bytes, end: bytes) -> Reply[bool]:
+        """Wait for the overdue owners of a range, as `leases.py` describes. Return whether one has ended."""
+        return self._thread.ask(self._outlast_owners, start, end)
+
+    async def _outlast_owners(self, start: bytes, end: bytes) -> bool:
+        if not await self._keeper.overdue():
+            return False
+        owners = {row.session for row in (await self._range(start, end, 0, True)).rows}
+        return not owners or await self._keeper.outlast_overdue(owners)
+
     def _check_alive(self) -> None:
         if self._lease.is_over:
             raise SessionLost("the session has ended", outcome=Indeterminate("it may have been applied"))
