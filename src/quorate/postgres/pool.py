@@ -35,6 +35,28 @@ refused."""
 _log = logging.getLogger("quorate.postgres")
 
 
+def _mend_tls_upgrade() -> None:
+    """Keep asyncpg from logging "Future exception was never retrieved".
+
+    If connecting is canceled just as the socket opens, asyncpg fails a future for which nothing waits yet. It also
+    connects by itself, to cancel statements, so its callers cannot avoid that. Nothing but that log line changes.
+    """
+    upgrade: Any = getattr(asyncpg.connect_utils, "TLSUpgradeProto", None)
+    if upgrade is None:
+        return
+    report_loss = upgrade.connection_lost
+
+    def connection_lost(self: Any, error: Exception | None) -> None:
+        report_loss(self, error)
+        with contextlib.suppress(AttributeError, asyncio.CancelledError, asyncio.InvalidStateError):
+            self.on_data.exception()  # marks it as retrieved
+
+    upgrade.connection_lost = connection_lost
+
+
+_mend_tls_upgrade()
+
+
 @final
 class PooledConnection:
     """A connection of asyncpg with its statements."""
