@@ -3,7 +3,9 @@
 `tests/backends` and `pytest --over postgres` test what it shares with the other services.
 """
 
+import asyncio
 import contextlib
+import gc
 import os
 import secrets
 import subprocess
@@ -20,6 +22,7 @@ from postgres.setups import connect, role_of, vanish
 from quorate.backends.urls import is_service_url, parse_service_url
 from quorate.client.urls import parse_url
 from quorate.errors import AccessDenied, Compacted, ConfigError, LimitExceeded, NoQuorum, Unsupported
+from quorate.postgres.database import Database
 from quorate.store.views import EventKind
 
 
@@ -181,6 +184,8 @@ def test_program_that_does_not_wait_for_a_lease_frees_the_lock_of_a_dead_holder(
     postgres.sql(f"UPDATE {role_of(alone)}.quorate_kv_sessions SET renewed_at = now() - interval '1 hour'")
     arrived = time.monotonic()
     with connect(alone) as job:
+        with job.lock("other", timeout=PATIENCE):
+            pass  # opening the session may take longer than the timeout
         lock = job.lock("x")
         assert lock.acquire(timeout)
         assert time.monotonic() - arrived >= 2  # the time of day has ended nothing
@@ -209,6 +214,36 @@ def test_try_does_not_wait_for_a_holder_that_is_not_overdue(alone):
         assert lock.acquire(PATIENCE)
         vanish(dead)
         assert not job.lock("x").acquire(0)
+
+
+def test_reasons_for_holders_that_never_read_them_do_not_pile_up(postgres, alone):
+    reasons = f"SELECT encode(value, 'escape') FROM {role_of(alone)}.quorate_kv_rows WHERE key LIKE '%/revoked/%'"
+    with connect(alone) as operator:
+        for number in range(3):
+            with connect(alone) as dead:
+                lock = dead.lock("x")
+                assert lock.acquire(PATIENCE)
+                session = dead._core.backend.pooled(10).session
+                vanish(dead)
+            operator.lock("x").force_release(f"host {number} is off")
+            assert postgres.sql(reasons) == f"host {number} is off"
+            service = operator._core.backend.service
+            service._thread.ask(service._keeper._end, session, None).wait(PATIENCE)
+
+
+def test_cancellation_at_any_step_of_connecting_logs_nothing(alone, caplog):
+    async def cancel_after(steps):
+        with contextlib.closing(Database(parse_service_url(alone).database)) as database:
+            fetching = asyncio.create_task(database.fetch("SELECT"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            fetching.cancel()
+            await asyncio.wait([fetching])
+
+    for steps in range(20):
+        asyncio.run(cancel_after(steps))
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 def test_client_that_only_watches_removes_what_a_dead_one_left(postgres, alone):

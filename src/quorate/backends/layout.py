@@ -24,6 +24,7 @@ class Layout:
         self._root = root
         self.own: Final = root + OWN
         self.permits: Final = self.own + b"permits/"
+        self.revocations: Final = self.own + b"revoked/"
         self.absent: Final = self.own + b"absent"  # never written, and readable by every user of the namespace
 
     def mark(self, session: int) -> bytes:
@@ -36,7 +37,11 @@ class Layout:
 
     def revocation(self, session: int, acquisition: int) -> bytes:
         """Return the key that stores why an operator revoked an acquisition."""
-        return b"%srevoked/%x.%x" % (self.own, session, acquisition)
+        return b"%s%x.%x" % (self.revocations, session, acquisition)
+
+    def revoked_session(self, key: bytes) -> int:
+        """Return the session for which a key of :meth:`revocation` is meant."""
+        return int(key.removeprefix(self.revocations).partition(b".")[0], 16)
 
     def directory(self, name: bytes) -> tuple[bytes, bytes]:
         """Return the range that holds the entries of a permit. Its start is their prefix."""

@@ -15,6 +15,7 @@ from quorate.backends.layout import Layout
 from quorate.backends.service import LAST_SECONDS, REFUSED, RESERVED_SECONDS, KeyRow, MarkingSession, Write
 from quorate.backends.transactions import Transactions
 from quorate.client.flow import Flow, Pause
+from quorate.client.keys import prefix_end
 from quorate.errors import Indeterminate, NoQuorum, NotHappened, RequestTimeout, SessionLost
 from quorate.store import commands
 from quorate.store.views import Acquisition, Result, ResultFlag, Status
@@ -26,6 +27,8 @@ OPERATIONS: Final = frozenset(
 )
 WAKE_SECONDS: Final = 1.0
 """The timeout of the write that wakes the next waiter of a semaphore."""
+SWEEP_ROWS: Final = 8
+"""How many earlier revocations each forced release checks."""
 
 
 class _Place(NamedTuple):
@@ -153,6 +156,8 @@ class Permits:
         return _result(Status.REVOKED_BY_FORCE, number=place.row.create_revision, body=revocation.value)
 
     def _force_release(self, command: Command, until: float) -> Flow[Result]:
+        with contextlib.suppress(NotHappened, Indeterminate, ValueError):  # the last for a key of another program
+            yield from self._sweep_revocations(until)
         while True:
             fetched = yield from self._transactions.range(*self._layout.directory(command.name), until, fresh=True)
             entries = entries_of((yield from self._clear_lost(fetched.rows)))
@@ -168,6 +173,16 @@ class Permits:
             done = yield from self._transactions.commit([entry.row for entry in revoked], writes, until)
             if done.revision:
                 return _result(Status.OK, done.revision, len(revoked))
+
+    def _sweep_revocations(self, until: float) -> Flow[None]:
+        """Delete the revocations of sessions that have ended. A holder deletes its own, but a dead one cannot."""
+        layout, transactions = self._layout, self._transactions
+        start = layout.revocations
+        rows = (yield from transactions.range(start, prefix_end(start), until, limit=SWEEP_ROWS)).rows
+        for row in rows:
+            mark = layout.mark(layout.revoked_session(row.key))
+            if not (yield from transactions.get([mark], until, fresh=True, stamped=False)).rows[0].exists:
+                yield from transactions.commit([row], [_deletion(row)], until)
 
     # Queries. They may run concurrently with a command.
 

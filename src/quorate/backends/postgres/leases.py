@@ -261,10 +261,10 @@ class Keeper:
         await self._outlast(sessions)
 
     async def overdue(self) -> set[int]:
-        """Return the sessions that were overdue at the last look."""
+        """Return the sessions that were overdue at the last look, or none during an outage."""
         while not self._sighted_at and self.is_connected:
             await asyncio.sleep(PAUSE_SECONDS / 10)
-        return self._overdue
+        return self._overdue if self.is_connected else set()
 
     async def outlast_overdue(self, sessions: Collection[int]) -> bool:
         """Outlast those of the sessions that are overdue. Return whether one of the sessions has ended."""
