@@ -395,8 +395,8 @@ BEGIN
     COMMIT;
 END $$;
 
--- Renews sessions, and returns all sessions with their renewals, their leases, and 1 if they look overdue by the time of
--- day. With no session to renew, it only reads.
+-- Renews sessions, and returns all sessions with their renewals, their leases, and 1 if they look overdue by the time
+-- of day. With no session to renew, it only reads.
 CREATE PROCEDURE {schema}.quorate_kv_renew(
     _run text, _seen bigint, _own bigint[], INOUT _revision bigint, INOUT _sessions bigint[]
 ) LANGUAGE plpgsql AS $$
