@@ -58,11 +58,17 @@ def acquire(options: PermitOptions, timeout: float, client_session: ClientSessio
     context = options.context
     # A single try is a question like any other, so it has the time of one.
     deadline = time.monotonic() + (timeout or context.timeout)
+    wait, is_repeated = timeout > 0, False
     while True:
         session = context.backend.pooled(options.lease) if client_session is None else client_session
         yield from context.releases.wait_for_other_session(options.name, session, deadline)
         try:
-            return (yield from _request(options, session, timeout > 0, deadline))
+            grant = yield from _request(options, session, wait, deadline)
+            # On PostgreSQL, only clients end a dead holder's session, and this one may be the only client.
+            outlast = getattr(session, "outlast_dead_holders", None)
+            if grant is not None or is_repeated or outlast is None or not (yield from outlast(options.name)):
+                return grant
+            wait, is_repeated, deadline = False, True, time.monotonic() + context.timeout
         except LockLost:
             raise
         except SessionLost as lost:
