@@ -10,8 +10,6 @@ import os
 import time
 from typing import Any, Final, final
 
-import asyncpg
-
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -22,6 +20,7 @@ from quorate.errors import (
     Unreachable,
     Unsupported,
 )
+from quorate.postgres.driver import asyncpg
 from quorate.postgres.pool import Pool, PooledConnection
 from quorate.postgres.sql import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
 from quorate.postgres.url import DatabaseUrl

@@ -13,9 +13,8 @@ import socket
 import time
 from typing import Any, Final, final
 
-import asyncpg
-
 from quorate.client.waiting import wait_for
+from quorate.postgres.driver import asyncpg
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Pool", "PooledConnection"]
