@@ -12,7 +12,8 @@ __all__ = ["client_options", "url_option"]
 
 url_option = click.option(
     "--url", envvar=VARIABLE, default=local_url, metavar="URL",
-    help="quorate://host:port,host:port.  [default: QUORATE_URL, or `quorate up` in this directory]",
+    help="quorate://host:port,host:port, or the URL of PostgreSQL, etcd, ZooKeeper or Consul.  "
+    "[default: QUORATE_URL, or `quorate up` in this directory]",
 )  # fmt: skip
 client_options = combine(
     url_option,

@@ -24,7 +24,8 @@ __all__ = ["run"]
 @click.argument("target", metavar="MODULE:APP")
 @click.option(
     "--url", envvar=VARIABLE, metavar="URL",
-    help="quorate://host:port,host:port.  [default: QUORATE_URL, or a cluster on this machine]",
+    help="quorate://host:port,host:port, or the URL of PostgreSQL, etcd, ZooKeeper or Consul.  "
+    "[default: QUORATE_URL, or a cluster on this machine]",
 )  # fmt: skip
 @click.option(
     "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
