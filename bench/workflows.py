@@ -81,10 +81,11 @@ async def measure(name: str, program: str, options: argparse.Namespace) -> Resul
         async with serve(program, Path(folder)) as system:
             styles, figures = {}, {}
             for callers in 1, CALLERS:
-                trials = {}
-                for style, run in system.styles.items():
-                    await load(run, 1, callers, 0.1)  # opens connections
-                    trials[style], _ = await load(run, 3, callers, options.seconds / 2)
+                trials = dict.fromkeys(system.styles, 0.0)
+                for _ in range(options.rounds):  # in turns, because the first style would meet a cold system
+                    for style, run in system.styles.items():
+                        await load(run, 1, callers, 0.1)  # opens connections
+                        trials[style] = max(trials[style], (await load(run, 3, callers, options.seconds / 3))[0])
                 styles[callers] = max(trials, key=trials.__getitem__)
                 for steps in STEPS:
                     run = system.styles[styles[callers]]
@@ -123,7 +124,7 @@ def main() -> None:
     parser.add_argument("--dbos", action="store_const", const="dbos")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--seconds", type=float, default=1.5, help="length of each measurement")
     parser.add_argument("--minutes", type=float, default=5.0, help="length of the sustained load")
     parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
     options = parser.parse_args()

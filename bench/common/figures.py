@@ -54,6 +54,14 @@ FIGURES = {
     ],
 }
 """The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
+OPTIONS = {
+    "before": {"call-cost"},
+    "restate": {"stored-state", "workflows", "http"},
+    "temporal": {"workflows"},
+    "dbos": {"workflows", "limits"},
+    "etcd": {"postgres-alone"},
+}
+"""The results to whose commands each option is passed on."""
 WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
 
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
@@ -76,11 +84,10 @@ def measure(name: str, options: argparse.Namespace) -> None:
     sections = []
     for arguments in FIGURES[name]:
         print(f"{time.strftime('%H:%M:%S')} python {arguments}", file=sys.stderr, flush=True)
-        extra = ["--restate", options.restate] if options.restate and name in ("stored-state", "workflows") else []
-        if name == "workflows":
-            extra += (["--temporal", options.temporal] if options.temporal else []) + ["--dbos"] * options.dbos
-        if name == "call-cost" and options.before:
-            extra = ["--before", options.before]
+        extra = []
+        for option, names in OPTIONS.items():
+            if name in names and (value := getattr(options, option)):
+                extra += [f"--{option}"] if value is True else [f"--{option}", value]
         command = [sys.executable, *shlex.split(arguments), *extra]
         output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
         body = f"```text\n{output}\n```" if not TABLE.search(f"{output}\n") else output
@@ -158,6 +165,7 @@ def main() -> None:
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
     parser.add_argument("--dbos", action="store_true", help="also measure DBOS")
+    parser.add_argument("--etcd", metavar="PROGRAM", help="also measure this etcd beside PostgreSQL alone")
     options = parser.parse_args()
     failed = []
     for name in FIGURES if options.only is None else options.only:

@@ -11,6 +11,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 from peers.durable.common import PATIENCE, RETENTION, Run
 from peers.durable.quorate import Long, Wide, app, worker
@@ -23,30 +24,40 @@ LONG_STEPS = 9000
 WIDTHS = {"sleeps": 9000, "children": 4500}
 
 
+async def measure_rounds(
+    name: str, program: str, retention: str, rounds: int, load: Callable[[Run, float], Awaitable[float]]
+) -> tuple[str, float, list[int]]:
+    """Load a new system. Return its name, its runs a second, and the number of its keys after each round."""
+    rates, keys = list[float](), list[int]()
+    with tempfile.TemporaryDirectory() as folder, mock.patch.dict(os.environ, {RETENTION: retention}):
+        async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
+            run = next(iter(system.styles.values()))
+            await load(run, 0.1)  # opens connections
+            for _ in range(rounds):
+                rates.append(await load(run, SECONDS))
+                keys += [await system.count_keys()] if system.count_keys else []
+    return system.name, statistics.mean(rates), keys
+
+
 async def print_sustained(
     peers: dict[str, str], minutes: float, load: Callable[[Run, float], Awaitable[float]]
 ) -> None:
-    """Print the rate of the first ten seconds of a system that erases nothing, and then of one that keeps erasing."""
+    """Print the rate of a system that keeps erasing, and that of the first ten seconds of one that erases nothing.
+
+    The second is the mean of a measurement before the first and one after it, because the machine's speed drifts.
+    """
     head = f"| 3 steps, 64 callers, runs a second | nothing is erased | {minutes:g} minutes with a retention of "
     print(
         f"{head}{RETENTION_SECONDS} s | ratio | most keys in the first half, in the second |\n|---|---:|---:|---:|---:|"
     )
+    rounds = max(round(minutes * 60 / SECONDS), 2)
     for name, program in peers.items():
-        rates, keys = list[list[float]](), list[int]()
-        for retention, rounds in ("", 1), (str(RETENTION_SECONDS), max(round(minutes * 60 / SECONDS), 2)):
-            os.environ[RETENTION] = retention
-            with tempfile.TemporaryDirectory() as folder:
-                async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
-                    run, keys = next(iter(system.styles.values())), []
-                    await load(run, 0.1)  # opens connections
-                    rates.append([])
-                    for _ in range(rounds):
-                        rates[-1].append(await load(run, SECONDS))
-                        keys += [await system.count_keys()] if system.count_keys else []
-        del os.environ[RETENTION]
-        peak, lasting = map(statistics.mean, rates)
+        _, before, _ = await measure_rounds(name, program, "", 1, load)
+        title, lasting, keys = await measure_rounds(name, program, str(RETENTION_SECONDS), rounds, load)
+        _, after, _ = await measure_rounds(name, program, "", 1, load)
+        peak = (before + after) / 2
         sizes = f"{max(keys[: len(keys) // 2]):,}, {max(keys[len(keys) // 2 :]):,}" if keys else "–"
-        print(f"| {system.name} | {peak:,.0f} | {lasting:,.0f} | {lasting / peak:.2f} | {sizes} |", flush=True)
+        print(f"| {title} | {peak:,.0f} | {lasting:,.0f} | {lasting / peak:.2f} | {sizes} |", flush=True)
     print()
 
 
