@@ -1,6 +1,6 @@
 """Measure all figures in one run, and copy the main ones into the manual and the README: `python -m bench figures`.
 
-Each result is a Markdown file in bench/results. The whole run takes about an hour and needs an idle machine.
+Each result is a Markdown file in bench/results. The whole run takes about 90 minutes and needs an idle machine.
 """
 
 from __future__ import annotations
@@ -135,11 +135,9 @@ def with_current_times(readme: str) -> str:
 
 
 def with_current_rates(readme: str) -> str:
-    """Replace the rates of components and workflows in the README."""
+    """Replace the rate of stored calls, and the sustained one of workflows, in the README."""
     calls = {row[0]: row[1] for row in map(cells, tables("stored-state.md")[0].splitlines())}
-    head, *rows = map(cells, tables("workflows.md")[0].splitlines())
-    three_steps = next(row for row in rows if row[0].startswith("3 steps, 64 callers"))
-    runs = {system.partition(" ")[0]: rate for system, rate in zip(head, three_steps, strict=True) if "/" not in system}
+    runs = {row[0].partition(" ")[0]: row[2] for row in map(cells, tables("workflows.md")[2].splitlines())}
     for label, ours, theirs in (
         ("stored calls a second", calls["64 keys"], calls.get("Restate, 64 keys")),
         ("workflows of three steps a second", runs["Quorate"], runs.get("Restate")),
