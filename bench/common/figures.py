@@ -84,7 +84,7 @@ def measure(name: str, options: argparse.Namespace) -> None:
     sections = []
     for arguments in FIGURES[name]:
         print(f"{time.strftime('%H:%M:%S')} python {arguments}", file=sys.stderr, flush=True)
-        extra = []
+        extra: list[str] = []
         for option, names in OPTIONS.items():
             if name in names and (value := getattr(options, option)):
                 extra += [f"--{option}"] if value is True else [f"--{option}", value]
