@@ -110,6 +110,68 @@ def test_interrupted_calls_leave_no_holder_or_waiter(one_node: quorate.Node, rec
     assert counts["interrupted"] == 60
 
 
+EVERY_POINT = """
+import sys, time
+import quorate
+from quorate.client.flow import run
+
+client = quorate.connect()
+core = client._core
+make = {
+    "lock": client.lock,
+    "reentrant": lambda name: client.lock(name, reentrant=True),
+    "max_hold": lambda name: client.lock(name, max_hold=600.0),
+    "background": lambda name: client.lock(name, background_release=True),
+    "multi_lock": lambda name: client.multi_lock([name, name + "/second"]),
+    "rwlock": lambda name: client.rwlock(name).write(),
+    "semaphore": lambda name: client.semaphore(name, 2).acquire(2),
+    "election": lambda name: client.election(name).campaign(b"me"),
+}[sys.argv[1]]
+
+def is_interrupted(name, point):
+    # Python handles a signal when it enters a function, and when a function written in C has returned.
+    def count(frame, event, argument):
+        nonlocal point
+        point -= event in ("call", "c_return")
+        if point == 0:
+            raise KeyboardInterrupt
+    try:
+        sys.setprofile(count)
+        with make(name):
+            pass
+        sys.setprofile(None)
+    except KeyboardInterrupt:
+        pass
+    return point <= 0
+
+with make(sys.argv[1]):  # starts the threads of the client: CPython cannot start one through every interruption
+    pass
+point = 1
+while is_interrupted(name := f"{sys.argv[1]}-{point}", point):
+    deadline = time.monotonic() + 20
+    for key in (name, name + "/second"):
+        while (found := run(core.backend.permit(core.prefix + key.encode(), 10, 20.0))) and found.queue:
+            assert time.monotonic() < deadline, found
+            time.sleep(0.002)
+    point += 1
+print(point)
+client.close()
+"""
+
+
+@pytest.mark.parametrize(
+    "recipe", ["lock", "reentrant", "max_hold", "background", "multi_lock", "rwlock", "semaphore", "election"]
+)
+def test_an_interruption_at_each_point_leaves_no_holder(one_node: quorate.Node, recipe: str) -> None:
+    url = f"{url_of(one_node)}/each-point/"
+    done = subprocess.run(
+        [sys.executable, "-c", EVERY_POINT, recipe],
+        env={**os.environ, "QUORATE_URL": url}, capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) > 100
+
+
 @pytest.mark.parametrize("recipe", ["rwlock", "semaphore", "election", "sticky"])
 def test_cancelled_tasks_leave_no_holder_or_waiter(one_node: quorate.Node, recipe: str) -> None:
     draw = random.Random(5)

@@ -64,10 +64,12 @@ def acquire(options: PermitOptions, timeout: float, client_session: ClientSessio
         yield from context.releases.wait_for_other_session(options.name, session, deadline)
         try:
             grant = yield from _request(options, session, wait, deadline)
+            if grant is not None:
+                return grant  # with no call in between: Ctrl-C strikes at calls, and nobody would release this grant
             # On PostgreSQL, only clients end a dead holder's session, and this one may be the only client.
             outlast = getattr(session, "outlast_dead_holders", None)
-            if grant is not None or is_repeated or outlast is None or not (yield from outlast(options.name)):
-                return grant
+            if is_repeated or outlast is None or not (yield from outlast(options.name)):
+                return None
             wait, is_repeated, deadline = False, True, time.monotonic() + context.timeout
         except LockLost:
             raise
