@@ -10,7 +10,7 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.core.records.slots import SlotId
+from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 
@@ -41,8 +41,8 @@ class History:
         self._table = watcher.table
         self._changes = self._table.placement_changes
         self._workers: dict[str, Worker] = dict(self._table.workers)
-        self._owners: dict[SlotId, str] = {}
-        """The last owner of each slot, also while the slot has none."""
+        self._last_claims: dict[str, dict[Slot, Claim]] = {}
+        """The last claim of each slot by component, also while the slot has no owner."""
         self._is_counting = False
         self._count_moves()
         watcher.listen(self._changed)
@@ -71,12 +71,14 @@ class History:
         self._is_counting = False
         moves = Counter[tuple[str, str]]()
         for component, claims in self._table.claims.items():
+            last = self._last_claims.setdefault(component, {})
+            if claims.items() <= last.items():
+                continue  # in a large app, few components change at a time
             for slot, claim in claims.items():
                 if isinstance(slot, int):  # daemons come and go with their workers
-                    former = self._owners.get((component, slot), claim.worker)
-                    self._owners[component, slot] = claim.worker
-                    if former != claim.worker:
-                        moves[former, claim.worker] += 1
+                    former, last[slot] = last.get(slot, claim), claim
+                    if former.worker != claim.worker:
+                        moves[former.worker, claim.worker] += 1
         self.events.extend(Event(time.time(), "moved", *pair, slots) for pair, slots in sorted(moves.items()))
 
 
