@@ -34,6 +34,8 @@ RETRY_SECONDS: Final = 1.0
 RETRY_SECONDS_MAX: Final = 60.0
 SLOTS_AT_ONCE: Final = 16
 """How many slots of one component are read at a time, so that a takeover does not wait for each in turn."""
+ALL_SLOTS_AT_ONCE: Final = 64
+"""How many slots all components share, with at least one for each. More would make each pass of the event loop long."""
 PASS_ENTRIES: Final = 200
 """How many entries are read in one pass of the event loop."""
 
@@ -186,11 +188,11 @@ class Scheduler:
         parts[part] = min(parts.get(part, since), since)
 
     async def _read_slots(self, component: str) -> None:
-        slots, at_once = self._reading[component], SLOTS_AT_ONCE
+        slots, error = self._reading[component], None
         while slots:
+            at_once = 1 if error else min(max(ALL_SLOTS_AT_ONCE // len(self._reading), 1), SLOTS_AT_ONCE)
             group = {owned: slots.pop(owned) for owned in list(itertools.islice(slots, at_once))}
             errors = await asyncio.gather(*itertools.starmap(self._read_or_keep, group.items()))
-            at_once = 1 if any(errors) else SLOTS_AT_ONCE
             if error := next(filter(None, errors), None):
                 _log.warning("cannot read the reminders and messages of %s: %s", component, error)
                 await asyncio.sleep(RETRY_SECONDS)
