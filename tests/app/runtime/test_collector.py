@@ -4,11 +4,13 @@ import asyncio
 import gc
 import weakref
 
+import pytest
+
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
-from quorate.app.runtime.host import DEACTIVATE_BATCH
+from quorate.app.runtime.host import CLOSE_KEYS_MAX
 from quorate.testing import run_app
 
 
@@ -46,6 +48,35 @@ async def test_collector_skips_active_keys_and_frees_their_cycles_later():
         assert len(instances) == 0
 
 
+@pytest.mark.parametrize("has_hook", [False, True])
+@in_event_loop
+async def test_deactivated_keys_are_freed_without_the_collector(has_hook):
+    app, instances = q.App("collected"), weakref.WeakSet()
+
+    class Key(q.Component[int]):
+        @q.call(idempotent=True)
+        async def touch(self) -> None:
+            instances.add(self)
+            await self.state.put(1)
+
+    async def on_deactivate(self, reason, deadline):
+        await asyncio.sleep(0)
+
+    if has_hook:
+        Key.on_deactivate = on_deactivate
+    app.sharded(slots=1)(Key)
+    async with run_app(app) as rig:
+        gc.disable()
+        try:
+            for key in range(100):
+                await Key.at(key, timeout=PATIENCE).touch()
+            assert all(activation.end_if_idle() for activation in rig.running.host.activations())
+            await until(rig.running.host.activations, [])
+            assert len(instances) == 0
+        finally:
+            gc.enable()
+
+
 @in_event_loop
 async def test_collector_sees_the_keys_of_a_worker_whose_stop_was_canceled():
     app, instances = q.App("collected"), []
@@ -58,7 +89,7 @@ async def test_collector_sees_the_keys_of_a_worker_whose_stop_was_canceled():
 
     async with quorate.aio.local() as client:
         worker = await app.run(client).__aenter__()
-        for key in range(2 * DEACTIVATE_BATCH):
+        for key in range(2 * CLOSE_KEYS_MAX):
             await Key.at(key, timeout=PATIENCE).touch()
         stopping = asyncio.ensure_future(worker.__aexit__(None, None, None))
         while worker.host.active["Key"] == len(instances):

@@ -57,9 +57,11 @@ class KeyChecks:
         return PAUSE_SECONDS
 
     async def _check(self, activation: Activation) -> None:
+        component = activation.component  # the key may be deactivated before the check begins
+
         async def ask() -> None:
             try:
-                await activation.component.health()
+                await component.health()
             except Exception as error:
                 if activation not in self._failing:
                     raise  # its traceback is logged once

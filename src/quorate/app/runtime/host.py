@@ -49,7 +49,10 @@ ACTIVATING_MAX: Final = 64
 """How many keys of one component are activated at a time. The others wait, for example after the loss of a worker."""
 IDLE_SLACK_SECONDS: Final = 1.0
 """How much later than declared an idle key may be deactivated."""
-DEACTIVATE_BATCH: Final = 500
+CLOSE_KEYS_MAX: Final = 500
+"""How many keys closing slots may deactivate in one pass of the event loop."""
+DEACTIVATE_BATCH: Final = 32
+"""Beyond that, keys go in batches so small that their short-lived objects start no garbage collection."""
 EVICT_TRIES: Final = 64
 """How many active keys are checked to find an idle one when ``max_active`` is reached."""
 RESTART_SECONDS: Final = 1.0
@@ -320,6 +323,8 @@ class Host(BaseHost):
             self._serve_again(activation.take_waiting())
             if owned.definition.is_always_active and not owned.closing:
                 self.environment.tasks.loop.call_later(RESTART_SECONDS, self._keep_active, owned)
+            if not task.cancelled():
+                activation.component = None  # leaves no cycle: collecting thousands of them would block the loop
 
         if activation.ending is None:
             self.active[owned.definition.name] -= 1
@@ -425,7 +430,7 @@ class Host(BaseHost):
 
     async def deactivate_idle(self, slots: Sequence[OwnedSlot], reason: str, seconds: float) -> None:
         """Deactivate idle keys in small batches, if there are so many that closing the slots would block the loop."""
-        if sum(len(owned.activations) for owned in slots) <= DEACTIVATE_BATCH:
+        if sum(len(owned.activations) for owned in slots) <= CLOSE_KEYS_MAX:
             return
         deadline = time.monotonic() + seconds
         sharded = (owned for owned in slots if not owned.definition.is_always_active)

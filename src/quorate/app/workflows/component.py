@@ -194,8 +194,8 @@ class Runs(Component[str]):
             self._answers = None
             for answer in answers:
                 answer.send(outcome)
-            if outcome is not None and self._activation.end_if_idle():
-                del self._activation  # leaves no cycle
+            if outcome is not None:
+                self._activation.end_if_idle()
 
     async def _wake(self, **fields: Any) -> None:
         """Change the record, and notify the run's driver. A stuck or queued run stays as it is."""

@@ -409,7 +409,7 @@ class Driver:
 
     def _create_replay(self) -> Replay:
         engine, program = self._engine, self._program
-        id = self._activation.component.key
+        id = self._activation.key.decode()
         return Replay(program, id, self._stored.record, engine.runtime, engine.resources[program])
 
     def _reset(self) -> None:

@@ -20,7 +20,8 @@ MESSAGE_WAIT_SECONDS = 1.0  # after this wait, a message that is owed its share 
 cdef class BaseActivation:
     """The invocations of one instance of a component."""
 
-    cdef readonly object environment, component
+    cdef readonly object environment
+    cdef public object component  # None once it has been deactivated
     cdef readonly BaseStateView state
     cdef public bint is_open  # whether waiting invocations may start
     cdef public double used_at
