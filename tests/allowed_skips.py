@@ -14,7 +14,7 @@ import pytest
 
 DEFAULT = ("test", "oldest", "newest", "portable")
 """The stages that run the README's command, in an environment with nothing but the extra ``test``."""
-RING = (*DEFAULT, "sanitize", "coverage")
+RING = (*DEFAULT, "sanitize", "coverage", "platforms")
 """The stages that run tests/ring."""
 ANY = ()
 

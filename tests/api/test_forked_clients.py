@@ -14,6 +14,7 @@ import pytest
 import quorate
 import quorate.aio
 from api.faces import url_of
+from node.clusters import WATCHES_PROCESSES
 from quorate import State
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
@@ -95,6 +96,8 @@ def test_locks_made_before_a_fork_work_in_the_child(client: quorate.Client) -> N
                 assert held.held, name
         with semaphore.acquire(), election.campaign():
             pass
+        if not WATCHES_PROCESSES:
+            client.close()  # or the node would keep the sticky lock for its lease
 
     in_child(child)
     for handle in handles.values():
