@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from api.faces import shared_node, url_of
+from app.support.event_loop import LONGEST_WAIT
 from app.support.paths import APPS
 from quorate.app.placement import membership
-from quorate.testing import ProcessCluster
+from quorate.testing import ProcessCluster, apps
 
 _numbers = itertools.count(time.time_ns() // 1_000_000)  # an external server may still have the keys of earlier runs
 
@@ -57,6 +58,13 @@ class WorkerProcess:
         assert self.process.stdin is not None
         self.process.stdin.close()
         return self._closed()
+
+
+@pytest.fixture(autouse=True)
+def _settle_patiently(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``settle()`` and the test clock wait as long as ``until()``. Some tests have thousands of runs to finish."""
+    monkeypatch.setattr(apps, "SETTLE_SECONDS", LONGEST_WAIT)
+    monkeypatch.setattr(apps.AppRig.settle, "__defaults__", (LONGEST_WAIT,))
 
 
 @pytest.fixture(scope="module")

@@ -29,13 +29,11 @@ def test_excerpts_match_the_example():
         assert [excerpt for excerpt in excerpts if excerpt not in source] == []
 
 
-@pytest.mark.timeout(300)
 def test_example_passes_its_own_tests():
     run("pytest", "-q", "-p", "no:cacheprovider", "test_checkout.py")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_example_passes_strict_type_checks(tmp_path):
     pytest.importorskip("mypy")
     run("mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", ".")

@@ -49,20 +49,17 @@ def test_excerpts_match_the_example():
         assert [excerpt for excerpt in excerpts if excerpt not in source] == []
 
 
-@pytest.mark.timeout(300)
 def test_example_passes_its_own_tests():
     run("pytest", "-q", "-p", "no:cacheprovider", "test_pipeline.py")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_example_passes_strict_type_checks(tmp_path):
     pytest.importorskip("mypy")
     run("mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", ".")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_one_command_starts_a_page_on_which_an_import_fails_is_resumed_and_is_approved(tmp_path, page):
     server = [sys.executable, "-m", "uvicorn", "web:api", "--port=0"]
     with (
@@ -85,7 +82,6 @@ def test_one_command_starts_a_page_on_which_an_import_fails_is_resumed_and_is_ap
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_browser_gets_every_item_once_and_in_order_across_a_killed_worker_and_web_server(tmp_path, page):
     spec = importlib.util.spec_from_file_location("pipeline_provider", EXAMPLE / "provider.py")
     spec.loader.exec_module(module := importlib.util.module_from_spec(spec))

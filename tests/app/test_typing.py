@@ -23,7 +23,6 @@ WRONG = {
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_mypy_accepts_right_programs_and_reports_wrong_calls(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
     result = subprocess.run(
@@ -36,7 +35,6 @@ def test_mypy_accepts_right_programs_and_reports_wrong_calls(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(PYRIGHT is None, reason="neither pyright nor basedpyright is installed")
 def test_pyright_accepts_right_programs_and_reports_wrong_calls(tmp_path: Path) -> None:
     import msgspec

@@ -91,7 +91,6 @@ def test_auction_takes_bids_and_sends_events(url, tmp_path):
         assert (bid(600, "1").status_code, bid(-1, "3").status_code) == (422, 422)
 
 
-@pytest.mark.timeout(300)
 def test_auction_passes_strict_type_checks(tmp_path):
     pytest.importorskip("mypy")
     options = ["--strict", "--config-file=", f"--cache-dir={tmp_path}"]

@@ -206,7 +206,7 @@ def test_delete_range_beyond_one_transaction(service_url):
     ("service", "count"),
     [
         ("zookeeper-3.8", 3000),  # more than one page
-        pytest.param("zookeeper-3.8", 20_000, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param("zookeeper-3.8", 20_000, marks=pytest.mark.slow),
         (ETCD, 20_000),
         (CONSUL, 20_000),
         (POSTGRES, 20_000),

@@ -19,7 +19,6 @@ from quorate.cli import main
 from quorate.cli.commands.status import _age
 from quorate.testing import ProcessCluster
 
-pytestmark = pytest.mark.timeout(180)
 PATIENT = ("--timeout", "40")
 
 

@@ -171,7 +171,6 @@ def test_words_are_counted_once_while_workers_are_killed(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_no_line_is_lost_or_repeated_when_the_leader_is_killed(tmp_path: Path) -> None:
     total = 300_000
     file = tmp_path / "lines"

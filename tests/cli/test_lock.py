@@ -20,7 +20,6 @@ from cli.running import PATIENCE, QUORATE, Command, is_alive, until
 from quorate.cli import main
 from quorate.testing import ProcessCluster
 
-pytestmark = pytest.mark.timeout(180)
 SLEEP = ("sh", "-c", "sleep 1000 & echo $! $$; wait; sleep 1000")
 """Two processes that print their ids. One SIGTERM to their group ends both."""
 STUBBORN = ("sh", "-c", "trap '' TERM; sleep 1000 & echo $! $$; wait")

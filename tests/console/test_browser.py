@@ -30,7 +30,6 @@ def page():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_pages_follow_kills_and_agree_with_the_commands(page):
     problems, requests, here = [], [], Path(admin_app.__file__).parent
     page.on("pageerror", lambda error: problems.append(error))

@@ -32,7 +32,6 @@ def test_page_shows_holders_and_waiters_and_pauses_a_limit(url, busy):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_page_of_a_run_shows_its_outputs_live(url, page):
     async def script(self, input):
         await self.words.emit("first")

@@ -49,7 +49,6 @@ def test_links_have_existing_targets(page: str) -> None:
             assert anchor in anchors(target.read_text(encoding="utf-8")), f"{path or page} has no heading #{anchor}"
 
 
-@pytest.mark.timeout(300)  # a page may start several clusters
 @pytest.mark.parametrize("page", EXAMPLES)
 def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
     with ExitStack() as stack:

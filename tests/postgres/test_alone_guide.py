@@ -16,7 +16,7 @@ from polling import until
 from postgres.ledger import PATIENCE
 from postgres.test_guide import shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
 
 

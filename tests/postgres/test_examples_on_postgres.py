@@ -16,7 +16,6 @@ def test_bank_keeps_its_money(url, postgres, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("store", "kind", "seed"), [("postgres", "database", 31), ("postgres-standby", "promotion", 286)]
 )

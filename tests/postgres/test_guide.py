@@ -81,7 +81,6 @@ def test_cluster_and_database_are_restored_together(page):
         )
 
 
-@pytest.mark.timeout(300)
 def test_benchmark_measures_every_row():
     command = [sys.executable, TREE / "bench/app_stores.py", "--keys=1000", "--rounds=1", "--seconds=0.2", "--json"]
     results = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)

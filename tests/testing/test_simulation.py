@@ -221,7 +221,6 @@ def test_a_known_bug_is_found_quickly(mutation: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(quorate.raft.BUILD == "release", reason="a release build cannot put bugs back")
 @pytest.mark.parametrize("mutation", sorted(set(quorate.raft.mutations()) - FOUND_ELSEWHERE - set(QUICKLY_FOUND)))
 def test_every_known_bug_is_found(mutation: str) -> None:

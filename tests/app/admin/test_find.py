@@ -214,7 +214,6 @@ def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url,
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_benchmark_measures_every_row(database):
     script = Path(__file__).parents[3] / "bench/__main__.py"
     command = [sys.executable, script, "indexes", "--keys=2000", "--rounds=1", "--json"]

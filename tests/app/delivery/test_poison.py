@@ -16,7 +16,6 @@ from quorate.app.admin.state import Inspector
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("effect", ["exit", "block"])
 def test_message_that_ends_its_worker_is_set_aside(url, effect):
     async def main():

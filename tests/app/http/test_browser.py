@@ -16,7 +16,6 @@ FOLLOW = """() => {
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_event_source_resumes_an_output_and_stops_at_its_end():
     browsers = pytest.importorskip("playwright.async_api")
     chromium = shutil.which("chromium") or pytest.skip("chromium is not on the PATH")

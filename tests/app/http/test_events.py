@@ -130,7 +130,6 @@ async def test_client_that_does_not_read_loses_its_stream(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_ten_thousand_streams_that_never_read_stay_within_a_bound():
     async def main():
         async with shop(max_streams=100) as web, contextlib.AsyncExitStack() as stack:

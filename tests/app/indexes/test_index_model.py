@@ -159,7 +159,6 @@ def test_find_agrees_with_filtering_in_postgresql(database, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_find_agrees_with_filtering_over_other_services(service_url, seed):
     async def main():

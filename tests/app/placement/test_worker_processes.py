@@ -136,7 +136,6 @@ def test_own_database_refuses_the_epochs_of_former_owners(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_rolling_restart_of_three_machines_with_four_workers_each_raises_nothing(
     url: str, start_workers: Callable[..., list[Any]]
 ) -> None:

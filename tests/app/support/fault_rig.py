@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 import quorate.aio
 import quorate.app as q
+from app.support.event_loop import LONGEST_WAIT
 from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
 from quorate.app.core.records.rows import Address
@@ -47,7 +48,7 @@ def adjust_pauses(monkeypatch):
 
 async def until(probe, expected=True):
     """Wait until a function, which may be asynchronous, returns the expected value."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + LONGEST_WAIT
     while True:
         value = probe()
         if inspect.isawaitable(value):

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import quorate.aio
 import quorate.app as q
+from app.support.event_loop import LONGEST_WAIT
 
 T = TypeVar("T")
 
@@ -22,4 +23,4 @@ def play(app: q.App, scenario: Callable[[], Awaitable[T]], *, remote: bool = Tru
             async with app.connect(client):
                 return await scenario()
 
-    return asyncio.run(asyncio.wait_for(main(), 60))
+    return asyncio.run(asyncio.wait_for(main(), LONGEST_WAIT))

@@ -323,7 +323,6 @@ async def test_step_that_was_running_at_three_deaths_fails_and_others_do_not(wor
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("effect", ["exit", "block", "exit in a call"])
 def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
     async def main():

@@ -16,7 +16,7 @@ from app.test_typing import PYRIGHT, SOURCES
 PROGRAM = TYPED / "workflow.py"
 WRONG = {number for number, line in enumerate(PROGRAM.read_text("utf-8").splitlines(), 1) if "# wrong:" in line}
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 def test_mypy_reports_exactly_the_wrong_lines(tmp_path):

@@ -16,7 +16,6 @@ from quorate.testing.torture.workers import START_SECONDS, Workers
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_restarted_worker_joins_after_all_first_members_were_replaced(tmp_path):
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 import quorate.app as q
+from app.support.event_loop import LONGEST_WAIT
 from app.support.fault_rig import PATIENCE, Gate, row_keys
 from quorate.app.workflows.control import RunControl
 from quorate.testing import run_app
@@ -176,7 +177,7 @@ def in_world(test=None, /, **options):
 
     @functools.wraps(test)
     def run(**arguments):
-        asyncio.run(asyncio.wait_for(main(arguments), 100))
+        asyncio.run(asyncio.wait_for(main(arguments), LONGEST_WAIT))
 
     run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
     return run

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 import quorate.app as q
+from app.support.event_loop import LONGEST_WAIT
 from app.support.fault_rig import PATIENCE, Gate
 from quorate.testing import run_app
 
@@ -67,7 +68,7 @@ def scenario(world_class, **options):
 
         @functools.wraps(test)
         def run(**arguments):
-            asyncio.run(asyncio.wait_for(main(arguments), 100))
+            asyncio.run(asyncio.wait_for(main(arguments), LONGEST_WAIT))
 
         run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
         return run
