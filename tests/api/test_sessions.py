@@ -11,9 +11,11 @@ import pytest
 
 import quorate
 import quorate.aio
+from api.faces import url_of
 from api.test_nodes import three_nodes
 from node.clusters import until
 from quorate import EventKind, InvalidArgument, LimitExceeded, NotHappened, SessionLost, State, op
+from quorate.client import background
 from quorate.store import commands
 from quorate.store.views import SessionEnd
 
@@ -203,3 +205,20 @@ def test_writes_continue_in_a_new_session_after_the_shared_one_ended() -> None:
             assert backend._default_session().session != shared.session
 
     asyncio.run(main())
+
+
+@pytest.mark.native
+@pytest.mark.parametrize("over_socket", [False, True])
+def test_first_callback_hears_of_a_loss_before_its_thread_has_started(one_node, over_socket, monkeypatch):
+    may_read, lost, next_events = threading.Event(), threading.Event(), background._next_events
+    monkeypatch.setattr(background, "_next_events", lambda *arguments: may_read.wait() and next_events(*arguments))
+    with quorate.connect(url_of(one_node)) if over_socket else quorate.local() as client:
+        try:
+            session = client.session(10)
+            session.on_lost(lost.set)
+            session.limit(0)
+            until(lambda: session._client_session.state == "lost")
+            client.put("the event", b"has been posted")
+        finally:
+            may_read.set()
+        assert lost.wait(30)

@@ -299,7 +299,11 @@ _dispatchers: Final[weakref.WeakKeyDictionary[Any, EventDispatcher]] = weakref.W
 
 def dispatcher_of(engine: Any) -> EventDispatcher:
     """Return the only dispatcher of an engine, which hands out each event once."""
-    return _dispatchers.get(engine) or _dispatchers.setdefault(engine, EventDispatcher(weakref.ref(engine)))
+    if (dispatcher := _dispatchers.get(engine)) is not None:
+        return dispatcher
+    with contextlib.suppress(QuorateError):  # in a forked child, the thread reports that the engine has stopped
+        engine.keep_events()  # a session may be lost before that thread runs
+    return _dispatchers.setdefault(engine, EventDispatcher(weakref.ref(engine)))
 
 
 @final

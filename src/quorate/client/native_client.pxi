@@ -364,6 +364,11 @@ cdef class NativeClient:
         self.check_process()
         return request_queue_of(self, self.loop.mail, self.loop.poll, &self.loop.ended)
 
+    def keep_events(self):
+        """Keep all events from now on, for a thread that has yet to call :meth:`events`."""
+        self.check_process()
+        event_queue_keep(self.loop.events)
+
     def events(self, double timeout):
         """Return the events since the last call, or wait for one up to ``timeout`` seconds. Only one thread may call this.
 

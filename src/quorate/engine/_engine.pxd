@@ -167,6 +167,8 @@ cdef EventQueue *event_queue_new() except NULL
 cdef void event_queue_free(EventQueue *queue) noexcept nogil
 # May be called by any thread.
 cdef void event_post(EventQueue *queue, uint8_t kind, uint64_t a, uint64_t b) noexcept nogil
+# Makes the queue store events before its first read.
+cdef void event_queue_keep(EventQueue *queue) noexcept nogil
 # Returns the next events as tuples, or an empty list after `seconds`. `name_of` returns the name of a member by its id.
 cdef list event_queue_wait(EventQueue *queue, double seconds, object name_of)
 

@@ -2,7 +2,7 @@
 a client session was lost.
 
 An event says what changed, and how. The queue is bounded: without a reader the oldest events are dropped, and the reader gets an
-"overflow", after which it checks everything. Nothing is stored before the first read.
+"overflow", after which it checks everything. Nothing is stored before a reader has announced itself, or has read.
 """
 
 cdef enum:
@@ -42,6 +42,12 @@ cdef void event_post(EventQueue *queue, uint8_t kind, uint64_t a, uint64_t b) no
             queue.overflow = True
         queue.events.push_back(event)
         pthread_cond_signal(&queue.changed)
+    pthread_mutex_unlock(&queue.lock)
+
+
+cdef void event_queue_keep(EventQueue *queue) noexcept nogil:
+    pthread_mutex_lock(&queue.lock)
+    queue.has_reader = True
     pthread_mutex_unlock(&queue.lock)
 
 

@@ -395,6 +395,11 @@ cdef class NodeRun:
         self.check_process()
         return request_queue_of(self, self.loop.requests.inbox, self.loop.poll, &self.loop.thread.ended)
 
+    def keep_events(self):
+        """Keep all events from now on, for a thread that has yet to call :meth:`events`."""
+        self.check_process()
+        event_queue_keep(self.loop.event_queue)
+
     def events(self, double timeout):
         """Return what changed since the last call, or wait up to ``timeout`` seconds for a change. For one thread only.
 
