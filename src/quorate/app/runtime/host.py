@@ -323,8 +323,8 @@ class Host(BaseHost):
             self._serve_again(activation.take_waiting())
             if owned.definition.is_always_active and not owned.closing:
                 self.environment.tasks.loop.call_later(RESTART_SECONDS, self._keep_active, owned)
-            if not task.cancelled():
-                activation.component = None  # leaves no cycle: collecting thousands of them would block the loop
+            if not task.cancelled():  # leave no cycle: collecting thousands of them would block the loop
+                activation.component = None  # type: ignore[assignment]
 
         if activation.ending is None:
             self.active[owned.definition.name] -= 1
