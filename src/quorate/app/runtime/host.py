@@ -434,8 +434,10 @@ class Host(BaseHost):
             return
         deadline = time.monotonic() + seconds
         sharded = (owned for owned in slots if not owned.definition.is_always_active)
-        for number, activation in enumerate((one for owned in sharded for one in [*owned.activations.values()]), 1):
-            if not activation.is_busy:
+        # A list of the activations would keep them alive, until so many have aged that a full collection starts.
+        found = (owned.activations.get(key) for owned in sharded for key in [*owned.activations])
+        for number, activation in enumerate(found, 1):
+            if activation is not None and not activation.is_busy:
                 self._deactivate(activation, reason, deadline)
             if number % DEACTIVATE_BATCH == 0:
                 await asyncio.sleep(0)
