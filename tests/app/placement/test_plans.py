@@ -159,6 +159,22 @@ def test_plan_of_one_component_leaves_the_targets_of_others_and_a_large_worker_m
     assert len(releases) == len(held) // 16
 
 
+def test_slots_that_move_at_a_time_go_to_one_worker() -> None:
+    there, names, table = workers(4), ["Cart", "Stock"], Table()
+    for worker in there:
+        row = msgspec.structs.replace(worker, offers=dict.fromkeys(names, Offer(("add",), ())))
+        table.put(f"live/workers/{worker.name}".encode(), msgspec.json.encode(row), worker.joined, worker.joined, 7)
+    held = {(name, slot) for name in names for slot in range(SLOTS)}
+    for name, slot in held:
+        table.put(f"live/plans/{name}".encode(), next_plan(name, SLOTS, None, there).to_bytes(), 11, 11, 0)
+        table.put(claim_key(name, slot).encode(), b"w2", 10, 10, 7)
+    owner, turns = Placer("w2", dict.fromkeys(names, Declaration("sharded", SLOTS)), held), []
+    while releases := owner.decide(table, 0.0).releases:
+        turns.append({owner.next_owner(slot_id) for slot_id in releases})
+        held.difference_update(releases)
+    assert turns == [{"w3"}, {"w3"}, {"w4"}, {"w4"}, {"w1"}, {"w1"}]
+
+
 def test_slots_are_kept_until_released_ones_are_claimed() -> None:
     first, second = workers(2)
     table = table_of(first, second)

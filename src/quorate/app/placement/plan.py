@@ -10,12 +10,13 @@ The simulation in the tests carries out the same decisions over a real store.
 
 from __future__ import annotations
 
+import heapq
 import itertools
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.app.core.records.slots import Declaration, SlotId
+from quorate.app.core.records.slots import Claim, Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
 from quorate.ring import Member, Rendezvous, SlotMap
@@ -65,7 +66,7 @@ class Targets:
     value of ``Table.worker_changes``.
 
     ``plan`` is the next plan, ``mine`` the slots that this worker should own, and ``others`` those that it has and
-    other workers should own, in order, with the names of these workers.
+    other workers should own, with the names of these workers, in the order in which they are handed over.
     """
 
     changes: int
@@ -174,14 +175,30 @@ class Placer:
         if me is None:
             return decisions
         free: list[SlotId] = []
+        movable = []
+        room = max(RELEASES_MAX, int(len(self.held) * RELEASED_SHARE)) - len(self.releasing)
         for component, declaration in self.declarations.items():
-            if declaration.kind in ("sharded", "singleton"):
-                free += self._sharded(component, declaration, table, now, decisions)
-            else:
+            if declaration.kind not in ("sharded", "singleton"):
                 free += self._daemon(component, declaration, table, me, decisions)
+                continue
+            targets = self._targets(component, declaration, table)
+            if targets.plan is None or not targets.candidates:
+                continue
+            if targets.plan is targets.stored:
+                self._outdated_since.pop(component, None)
+            else:
+                self._write_plan(component, targets, table, now, decisions)
+            claims = table.claims.get(component, {})
+            if missing := targets.mine.difference(self.held):  # fast, because it runs after each change of the table
+                free += self._claimable(missing, claims)
+            unowned = declaration.slots - len(claims)  # they are being handed over
+            if targets.others and room > unowned:
+                movable.append(itertools.islice(self._movable(targets, decisions, now), room - unowned))
+        moves = itertools.islice(heapq.merge(*movable, key=self._turn), max(room - len(decisions.releases), 0))
+        decisions.releases += (slot_id for slot_id, _ in moves)
         free += self._adopt(table, decisions)
         decisions.claims = [free[at : at + CLAIMS_MAX] for at in range(0, len(free), CLAIMS_MAX)]
-        del decisions.releases[max(self._releases_left, 0) :]
+        del decisions.releases[max(room, 0) :]
         return decisions
 
     def prepare(self, table: Table) -> bool:
@@ -208,41 +225,25 @@ class Placer:
         targets = self._cached_targets.get(slot_id[0])
         return "" if targets is None else targets.others.get(slot_id, "")
 
-    @property
-    def _releases_left(self) -> int:
-        """How many more slots may be handed over now."""
-        return max(RELEASES_MAX, int(len(self.held) * RELEASED_SHARE)) - len(self.releasing)
+    def _claimable(self, slot_ids: set[SlotId], claims: Mapping[Slot, Claim]) -> list[SlotId]:
+        """Return the slots without an owner. A claim of this worker whose outcome was never learned is made again."""
+        return sorted([
+            slot_id
+            for slot_id in slot_ids
+            if ((claim := claims.get(slot_id[1])) is None or claim.worker == self.name) and self._is_idle(slot_id)
+        ])  # fmt: skip
 
-    def _sharded(
-        self, component: str, declaration: Declaration, table: Table, now: float, decisions: Decisions
-    ) -> Iterator[SlotId]:
-        """Decide about plans and hand-overs; yield the slots to claim."""
-        targets = self._targets(component, declaration, table)
-        if targets.plan is None or not targets.candidates:
-            return
-        if targets.plan is targets.stored:
-            self._outdated_since.pop(component, None)
-        else:
-            self._write_plan(component, targets, table, now, decisions)
-        claims = table.claims.get(component, {})
-        free = []
-        for slot_id in targets.mine.difference(self.held):  # fast, because it runs after each change of the table
-            # If the outcome of a claim was never learned, the table shows the claim, but `held` does not: claim again.
-            claim = claims.get(slot_id[1])
-            if (claim is None or claim.worker == self.name) and self._is_idle(slot_id):
-                free.append(slot_id)
-        yield from sorted(free)
-        room = self._releases_left - (declaration.slots - len(claims))  # slots without an owner are being handed over
-        room = min(room, self._releases_left - len(decisions.releases))
-        if room > 0 and targets.others:
-            for slot_id in list(itertools.takewhile(self._is_idle, targets.others)):  # they have been handed over
-                del targets.others[slot_id]
-            others = (
-                slot_id
-                for slot_id in targets.others
-                if slot_id in self.held and slot_id not in self.releasing and not self._stays(slot_id, decisions, now)
-            )
-            decisions.releases += itertools.islice(others, room)
+    def _movable(self, targets: Targets, decisions: Decisions, now: float) -> Iterator[tuple[SlotId, str]]:
+        """Yield the slots that can be handed over now, with their next owners."""
+        for slot_id in list(itertools.takewhile(self._is_idle, targets.others)):  # they have been handed over
+            del targets.others[slot_id]
+        for slot_id, owner in targets.others.items():
+            if slot_id in self.held and slot_id not in self.releasing and not self._stays(slot_id, decisions, now):
+                yield slot_id, owner
+
+    def _turn(self, move: tuple[SlotId, str]) -> tuple[bool, str]:
+        """Order slots by their next owner, so that many share a transaction. Workers begin with different owners."""
+        return move[1] < self.name, move[1]
 
     def _stays(self, slot_id: SlotId, decisions: Decisions, now: float) -> bool:
         """Return whether a slot waits for the end of its jobs. If the worker leaves, its scheduler ends them."""
@@ -278,6 +279,7 @@ class Placer:
                 elif (is_planned or self.name not in names) and not self._is_idle((component, slot)):
                     # A plan that is not stored yet takes no slot from a worker that stays.
                     others[component, slot] = owner or ""
+        others = dict(sorted(others.items(), key=self._turn))
         cached = Targets(table.worker_changes, stored, plan, candidates, mine, others)
         self._cached_targets[component] = cached
         return cached
