@@ -96,14 +96,14 @@ class WatchedHistory:
                     first_available=page.first_available,
                 )
             self._fetched = page.complete
-            for event in page.events:
-                key = event.name[self._prefix_length :]
-                self.events.append(
-                    Event(
-                        event.kind, key, event.value, event.revision, event.version, event.session,
-                        event.last_of_revision,
-                    )
+            for change in page.events:
+                event = Event.__new__(Event)
+                event.__dict__.update(  # __init__ of a frozen dataclass takes twice as long
+                    kind=change.kind, key=change.name[self._prefix_length :], value=change.value,
+                    revision=change.revision, version=change.version, session=change.session,
+                    last_of_revision=change.last_of_revision,
                 )  # fmt: skip
+                self.events.append(event)
             if not self.events:
                 self.returned = self._fetched
 

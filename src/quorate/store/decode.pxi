@@ -311,13 +311,14 @@ def decode_events(bytes data not None, size_t skip=0) -> tuple[bool, int, int, l
                 if head[33] and events and events[len(events) - 1].revision == load_le64(head):
                     events.append(replace(events.pop(), last_of_revision=True))
                 continue
-            events.append(WatchEvent(
+            events.append(event := WatchEvent.__new__(WatchEvent))
+            event.__dict__.update(  # __init__ of a frozen dataclass takes twice as long
                 revision=load_le64(head), kind=kind,
                 name=PyBytes_FromStringAndSize(<const char *> item_key(row) + skip, row.key_length - <Py_ssize_t> skip),
                 value=PyBytes_FromStringAndSize(<const char *> item_value(row), row.value_length),
                 version=row.version, session=load_le64(head + 8), acquisition=load_le64(head + 16),
                 token=load_le64(head + 24), last_of_revision=head[33] != 0,
-            ))
+            )
         finally:
             item_release(row)
     finish_answer(&cursor)
