@@ -7,6 +7,8 @@ from app.support.fault_rig import stop_listening
 
 SYNC = b"S\0\0\0\4"
 """The message that ends a request."""
+ANNA = b"anna".hex().encode()
+"""The key whose commit is disturbed, as a request has it."""
 
 
 class Proxy:
@@ -48,7 +50,7 @@ class Proxy:
             while data := await requests.read(1 << 16):
                 is_commit |= b"_commit(" in data
                 if data.endswith(SYNC):
-                    if is_commit and self.fault and b"anna" in data:
+                    if is_commit and self.fault and ANNA in data:
                         fault, self.fault = self.fault, None
                         await self._strike(fault, data, client, server)
                         return

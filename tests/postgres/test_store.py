@@ -23,6 +23,23 @@ def test_commits_that_arrive_together_share_a_transaction(postgres):
     assert postgres.sql("SELECT count(*), count(DISTINCT xmin::text) FROM grouped.quorate_heads") == "300|1"
 
 
+def test_commits_keep_names_that_look_like_the_syntax_of_arrays(postgres):
+    names = ["NULL", 'a","b', "\\", '\\"', "{a,b}", " ä\n"]
+
+    async def check(store, name):
+        address, entry = Address(name, name, name.encode() + b"\0\xff"), Entry("reminder", name.encode(), b"", 1.5)
+        await store.take((name, name), 1)
+        version = await store.commit(Commit(address, 1, 0, b"head", (entry,)))
+        assert await store.load(address) == (version, b"head")
+        assert await store.get(address, "reminder", entry.name) == entry
+
+    async def main():
+        async with bare_store(postgres.store_url("syntax")) as store:
+            await asyncio.gather(*(check(store, name) for name in names))
+
+    asyncio.run(main())
+
+
 def test_tombstone_refuses_a_late_commit_and_is_swept(postgres):
     async def main():
         async with bare_store(postgres.store_url("tombstones")) as store:

@@ -168,15 +168,21 @@ class Continuity:
             await self._database.fetch(_CONFIRM, self._owner[0], timeout=CONFIRM_SECONDS)
         self._settled_doubts = max(self._settled_doubts, doubts)
 
-    async def write(self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]]) -> Any:
-        """Return the result of a procedure. A lane has one write at a time. ``arguments`` may consult ``fence``."""
+    async def write(
+        self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]], arrays: tuple[str, ...] = ()
+    ) -> Any:
+        """Return the result of a procedure. A lane has one write at a time. ``arguments`` may consult ``fence``.
+
+        ``arrays`` has the type of the elements for each argument that is an array as text, and "" for the others.
+        """
         writer, is_commit = f"{self._id} {lane}", procedure == "commit"
         for _ in range(CHANGES_MAX):
             run = await self._current_run()
             number, doubts = next(self._numbers), self._doubts
             values = (run, writer, number, *self._owner, *arguments())
+            query = _call(procedure, len(values), arrays)
             try:
-                [(result,)] = await self._database.fetch(_call(procedure, len(values)), *values, is_commit=is_commit)
+                [(result,)] = await self._database.fetch(query, *values, is_commit=is_commit)
             except ServerChanged:
                 self._question(run)
                 continue
@@ -202,5 +208,7 @@ def _select(function: str, count: int, is_attached: bool) -> str:
 
 
 @functools.cache
-def _call(procedure: str, count: int) -> str:
-    return f"CALL {{schema}}.quorate_{procedure}(NULL, {', '.join(f'${number + 1}' for number in range(count))})"
+def _call(procedure: str, count: int, arrays: tuple[str, ...]) -> str:
+    casts = [""] * (count - len(arrays)) + [type and f"::text::{type}[]" for type in arrays]
+    parameters = ", ".join(f"${number}{cast}" for number, cast in enumerate(casts, 1))
+    return f"CALL {{schema}}.quorate_{procedure}(NULL, {parameters})"

@@ -17,6 +17,7 @@ from urllib.parse import quote, unquote
 
 from quorate.app.core.records.slots import Slot, SlotId, claim_key
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
+from quorate.app.stores.postgres.arrays import bigint_array, bytea_array, text_array
 from quorate.app.stores.postgres.batcher import Batcher
 from quorate.app.stores.postgres.continuity import Continuity
 from quorate.errors import LimitExceeded, Moved
@@ -31,6 +32,9 @@ DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
 """Below every stored epoch."""
+_HEAD_ARRAYS: Final = ("text", "text", "bytea", "bigint", "bigint", "bigint", "")
+_ENTRY_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "", "")
+"""The columns of a commit that are sent as text."""
 
 _Columns: TypeAlias = tuple[Any, ...]
 
@@ -216,18 +220,19 @@ class PostgresStore:
             heads.append((address.component, slot, address.key, commit.epoch, version, new_version, head, index))
             results.append(new_version)
         heads.sort()  # the order of locks
-        components, slots, keys, epochs, *columns, indexes = zip(*heads, strict=True)
+        components, slots, keys, epochs, versions, new_versions, values, indexes = zip(*heads, strict=True)
         entries = [
             (number, *_entry_prefix(commits[index].address, entry.kind), entry.name, entry.value, entry.due)
             for number, index in enumerate(indexes, 1)
             for entry in commits[index].entries
         ]
-        entry_columns = list(zip(*entries, strict=True)) if entries else [None] * 8
+        entry_columns = _entry_columns(*zip(*entries, strict=True)) if entries else [None] * 8
 
         def arguments() -> _Columns:
-            return components, slots, keys, self._fenced(components, slots, epochs), *columns, *entry_columns
+            numbers = map(bigint_array, (self._fenced(components, slots, epochs), versions, new_versions))
+            return text_array(components), text_array(slots), bytea_array(keys), *numbers, values, *entry_columns
 
-        accepted = await self.continuity.write("commit", lane, arguments)
+        accepted = await self.continuity.write("commit", lane, arguments, _HEAD_ARRAYS + _ENTRY_ARRAYS)
         for index, is_accepted in zip(indexes, accepted, strict=True):
             if not is_accepted:
                 results[index] = Moved("the slot has another owner, or the key has another version")
@@ -259,6 +264,14 @@ class PostgresStore:
         ]
         if values:
             await self._select("restore", *zip(*values, strict=True))
+
+
+def _entry_columns(*columns: _Columns) -> _Columns:
+    numbers, components, keys, kinds, slots, names, values, dues = columns
+    return (
+        bigint_array(numbers), text_array(components), bytea_array(keys), text_array(kinds), text_array(slots),
+        bytea_array(names), values, dues,
+    )  # fmt: skip
 
 
 def _entry_prefix(address: Address, kind: Kind) -> tuple[str, bytes, str, str]:
