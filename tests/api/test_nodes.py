@@ -157,6 +157,20 @@ def test_local_reads_do_not_go_back_after_a_restart(tmp_path: Path) -> None:
         node.stop()
 
 
+def test_losses_are_reported_after_a_restart(tmp_path: Path) -> None:
+    node = quorate.Node("a", data_dir=tmp_path / "a")
+    client = node.client()
+    for _ in range(2):
+        limited, stopped = threading.Event(), threading.Event()
+        with node:
+            client.session(30, timeout=30).on_lost(stopped.set)
+            session = client.session(30, timeout=30)
+            session.on_lost(limited.set)
+            session.limit(0)
+            assert limited.wait(30)
+        assert stopped.wait(30)
+
+
 def test_watch_of_settings_survives_a_restart_and_ends_with_its_client(tmp_path: Path) -> None:
     with quorate.Node("a", data_dir=tmp_path / "a") as node, node.client() as client:
         client.put("settings/rate", b"1", timeout=30)

@@ -34,7 +34,7 @@ class EmbeddedBackend(NativeBackend):
         if not run.alive:
             run.barrier(0.0).wait()  # raises: the node has stopped, or belongs to the parent process
         if run is not self._heard:
-            self._heard = run
+            self._heard, self._dispatcher = run, None
             self._listen(run)
         return run
 
