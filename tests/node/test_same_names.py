@@ -63,7 +63,8 @@ def test_connection_from_another_origin_is_closed() -> None:
         while not member.origin:
             member.follow_once()
         assert member.origin != bytes(16)
-        member.connect(origin_frame(member.origin))
+        # Wait for the node's hello. If it read this connection after the next one, it would refuse both.
+        assert member.connect(origin_frame(member.origin)).recv(1)
         member.send("HeartbeatResponse", term=member.term, round=0)
         assert refused(node) == 0
         with member.connect(origin_frame(b"another cluster.")) as connection:
