@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from effort import effort
 
-pytest_plugins = ["allowed_skips", "app_variants"]
+pytest_plugins = ["allowed_skips", "app_variants", "lag"]
 
 # Every machine tries the same examples, however long they take. Only long runs outside of CI look for new ones.
 settings.register_profile(
