@@ -128,6 +128,7 @@ async def test_limit_holds_through_a_fault_and_is_used_whole_afterwards(world, f
     rig, gate = world.rig, world.gates["gate"]
     runs = [await world.start(world.Flow, f"run {number}", "gate") for number in range(12)]
     await world.expect(world.model, running_steps=3, waiting_steps=9)
+    await gate.reached(3)
     keeper, names = rig.worker_of(keeper_of(world)), {holder.worker for holder in (await world.model.status()).holders}
     holder, stopping = next(worker for worker in rig.workers if worker.name in names), None
     if fault.startswith("kill"):

@@ -11,6 +11,7 @@ from app.support.fault_rig import PATIENCE, until
 from cli.alerts import check_alerts, needs_promtool, value
 from quorate.app.workflows import places
 from quorate.app.workflows.control import RunControl
+from quorate.app.workflows.driver import Driver
 
 pytestmark = pytest.mark.portable
 
@@ -134,6 +135,33 @@ async def test_parked_run_that_cannot_use_its_place_returns_it(world, end):
     await world.rig.settle()
     assert (await run.status()).status == {"operator": "canceled", "crash": "completed"}.get(end, "stuck")
     await world.expect(world.model, running_steps=0, waiting_steps=0)
+
+
+@pytest.mark.parametrize("moment", ["outcome stored", "resting"])
+@limited({"concurrency": 1})
+async def test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_lost(world, monkeypatch, moment):
+    async def script(self, input):
+        await self.do("first")
+        await self.do("second")
+        return await self.ask("third")
+
+    def lose_slots_and_advance(driver):
+        if left_behind or not (driver.state == "resting" if moment == "resting" else driver._storing):
+            return advance(driver)
+        steps = len(world.log)
+        worker.membership.rejoin()
+        worker.host.drop_all()
+        advance(driver)
+        return left_behind.update(steps=len(world.log) - steps, parked=count_parked(world))
+
+    worker, advance, left_behind = world.rig.running, Driver.advance, {}
+    monkeypatch.setattr(Driver, "advance", lose_slots_and_advance)
+    await world.model.pause(float("inf"))
+    run = await world.start(world.Flow, "run", script=script)
+    await until(lambda: bool(left_behind))
+    assert left_behind == {"steps": 0, "parked": 0}
+    await world.model.resume()
+    assert (await run.result(timeout=PATIENCE), world.log) == ("third", ["first", "second", "third"])
 
 
 @limited({"concurrency": 1})

@@ -124,9 +124,9 @@ class Keeper(Component[None]):
         for run in runs:
             self._add_run(run)
         self._last = runs[-1] if runs else None
-        self._hold = self._activation.hold(self)
         self._checking = environment.tasks.start(self._forget_removed_runs(runs))
         self.desks.keepers[self] = None
+        self._hold = self._activation.hold(self)  # last, because it may call close() at once
         self.check_table()
 
     async def _forget_removed_runs(self, runs: list[Waiter]) -> None:

@@ -221,6 +221,8 @@ class Driver:
         if self._program.extensions.injectors:
             self._program.extensions.resume(self._stored.record.headers)
         try:
+            if self._activation.ending is not None and self.state not in ("settling", "stopped"):
+                self.close()  # the activation calls this only in a later pass of the event loop
             while (action := self._next or _ACTIONS.get(self.state)) is not None:
                 self._next = None
                 if (work := action(self)) is not None:
