@@ -5,9 +5,11 @@ from datetime import timedelta
 
 import pytest
 
+import quorate.aio
 import quorate.app as q
 from app.support.apps.limited_app import Limited, limited, results
 from app.support.apps.streaming_app import Streaming
+from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from quorate import ConfigError, InvalidArgument
 from quorate.app.placement import plan
@@ -120,6 +122,15 @@ async def test_pause_holds_back_new_starts_and_survives_a_move(world):
     await world.rig.settle()
     await world.model.resume()
     assert await run.result(timeout=PATIENCE) == "resumed"
+
+
+@pytest.mark.parametrize("action", ["pause", "resume"])
+@limited({"concurrency": 5})
+async def test_pause_and_resume_return_only_when_they_are_durable(world, action):
+    await world.model.pause(10)
+    [keeper] = world.rig.running.desks.keepers
+    await (world.model.pause(100) if action == "pause" else world.model.resume())
+    assert not keeper._activation.state.key.queue
 
 
 @pytest.mark.parametrize("fault", ["kill keeper", "kill holder", "lose session", "crash keeper", "stop", "join"])
@@ -248,3 +259,14 @@ def test_workflow_cannot_use_a_foreign_limit_or_share_places_with_its_step():
         with pytest.raises(ConfigError, match=text):
             declare(app, of_workflow, of_step)
     declare(app, rate := app.limit("rate", rate=q.Rate(1)), rate)
+
+
+@pytest.mark.own_store
+@in_event_loop
+async def test_holder_from_before_a_new_rate_does_not_use_it_up(monkeypatch):
+    monkeypatch.setattr("quorate.app.limits.keeper.HEARTBEAT_SECONDS", 0.05)
+    old, new = Limited({"concurrency": 5}), Limited({"concurrency": 5, "rate": q.Rate(1, per=0.1)})
+    async with quorate.aio.local() as client, old.app.run(client, name="old", ttl=PATIENCE), old.model.acquire():
+        assert (await old.model.status()).running_steps == 1
+        async with new.app.run(client, name="new", ttl=PATIENCE), new.model.acquire(timeout=PATIENCE):
+            assert (await new.model.status()).running_steps == 2

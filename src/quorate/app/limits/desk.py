@@ -221,6 +221,8 @@ class RemoteDesk(Desk):
     def _receive(self, turns: Turns) -> None:
         self._received += 1
         self._has_rate = turns.has_rate
+        if self._has_rate and self._starts:  # a deployment has added the rate, and these grants count against it
+            self._has_news.set()
         for number in turns.granted:
             if (ticket := self.tickets.get(number)) is not None:
                 ticket.waiter.state = GRANTED

@@ -328,8 +328,13 @@ class Keeper(Component[None]):
         """Hold back new starts for at least some seconds from now, or end the pause for None."""
         record = self._record
         record.paused_until = 0.0 if seconds is None else max(record.paused_until, self._clock.now() + seconds)
-        self._write(self._with_record(Changes()))  # the result of this call is stored behind it
+        if (batch := self._write(self._with_record(Changes()))) is None:
+            raise Refused(self._activation.state.key.discarded())
         self._grant_soon()
+        try:
+            await batch.wait()  # the call's own transaction is empty, so its answer would not wait for this commit
+        except QuorateError as error:
+            raise Refused(error) from None
 
     @read
     async def look(self) -> LimitStatus:
