@@ -223,3 +223,67 @@ async def test_bad_requests_say_what_is_wrong(world):
     reading = await world.start(script, "reading")
     await world.rig.settle()
     assert "move that into a @q.step" in (await reading.status()).reason
+
+
+async def kept_words(world, run):
+    pairs = await world.words(run)
+    discarded = {number for _, item in pairs if isinstance(item, q.Retried) for number in item.numbers}
+    return [item for number, item in pairs if isinstance(item, str) and number not in discarded]
+
+
+@scenario(Streaming)
+async def test_item_that_a_bug_causes_does_not_replace_the_right_one(world):
+    async def script(self, input):
+        try:
+            await self.words.emit(prices["lamp"])
+        finally:
+            await self.words.emit("closed")
+
+    prices = {}
+    run = await world.start(script)
+    await world.rig.settle()
+    assert (await run.status()).status == "stuck"
+    prices["lamp"] = "5 cents"
+    await run.resume()
+    assert await kept_words(world, run) == ["5 cents", "closed"]
+
+
+@scenario(Streaming)
+async def test_no_item_is_lost_by_a_repair_behind_a_gap_in_the_positions(world):
+    async def script(self, input):
+        async def item(name):
+            await self.do(name)
+            await self.words.emit(name)
+
+        for error in filter(None, await q.map(item, "ab", window=2, return_exceptions=True)):
+            raise error
+
+    async def give_up(self):
+        raise q.GiveUp("no")
+
+    world.scripts.update(a=give_up, b=speak())
+    run = await world.start(script)
+    await world.rig.settle()  # a has failed at position 1, and b is at 2
+    await run.resume()
+    await world.rig.settle()  # a has failed at 3
+    world.scripts["a"] = speak()
+    await run.resume(from_step=2)
+    assert sorted(await kept_words(world, run)) == ["a", "b"]
+
+
+@scenario(Streaming)
+async def test_run_with_too_many_items_can_begin_again_with_fewer(world, monkeypatch):
+    async def script(self, input):
+        await self.events()
+        await speak(*words)(self)
+
+    monkeypatch.setattr(output_log, "ITEMS_MAX", 5)
+    words = list("abcdef")
+    run = await world.start(script)
+    await world.rig.settle()
+    assert "emit larger ones" in (await run.status()).reason
+    words = ["abcdef"]
+    await run.resume(from_step=1)
+    await world.rig.settle()
+    assert (await run.status()).status == "completed"
+    assert await kept_words(world, run) == words

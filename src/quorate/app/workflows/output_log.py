@@ -132,10 +132,10 @@ class OutputLog:
 
     def take(self, replay: Replay) -> Coroutine[Any, Any, None] | None:
         """Return the coroutine that stores the new items of ``run``, if any. It has seen only durable outcomes."""
-        emitted, replay.emitted, summary = replay.emitted, [], self._summary
-        if replay.fault is not None and not replay.can_cancel_bug:  # the code does not match the journal
+        if replay.fault is not None:  # the corrected code may emit other items at this place
             return None
-        if summary.marks and replay.fault is None:
+        emitted, replay.emitted, summary = replay.emitted, [], self._summary
+        if summary.marks:
             summary.marks = {key: mark for key, mark in summary.marks.items() if key in replay.steps}
         new = [emit for emit in emitted if emit[0] > summary.last_emit]
         return self._store_emitted(replay, new) if new else None
@@ -189,18 +189,20 @@ class OutputLog:
 
         This may be repeated after a crash.
         """
-        summary = self._summary
+        summary, count = self._summary, 0
         for name in list(summary.ends):
-            numbers: dict[int, None] = {}
+            is_kept: dict[int, bool] = {}
             async for batch in self._scan(name, 0):
                 if isinstance(batch.items[0], tuple):
                     for number in batch.items[0]:
-                        numbers.pop(number, None)
-                elif batch.step not in kept if batch.step else batch.position >= position:
-                    numbers.update(dict.fromkeys(batch.numbers))
-            await self._retract(name, list(numbers))
+                        is_kept.pop(number, None)
+                else:
+                    stays = batch.step in kept if batch.step else batch.position < position
+                    is_kept.update(dict.fromkeys(batch.numbers, stays))
+            await self._retract(name, [number for number, stays in is_kept.items() if not stays])
+            count += sum(is_kept.values())
         await self._prepare()
-        summary.marks, summary.last_emit = {}, min(summary.last_emit, (position, 0))
+        summary.count, summary.marks, summary.last_emit = count, {}, min(summary.last_emit, (position, 0))
         await self._store({})
 
     async def restart(self) -> None:

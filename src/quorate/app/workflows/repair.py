@@ -87,9 +87,10 @@ async def apply_repair(
             batch, size = {}, 0
         batch[key], size = replacement, size + entries[key].size
     await in_turn(functools.partial(_rewrite, stored, entries, batch))
-    if stored.outputs is not None:
-        await stored.outputs.repair(repair.position, {key for key, _ in _outcomes(entries)} - changes.keys())
     last = next((key for key, _ in reversed(_outcomes(entries)) if key not in changes), INPUT)
+    if stored.outputs is not None:
+        position = min(repair.position, entries[last].position + 1)  # an earlier repair may have left a gap
+        await stored.outputs.repair(position, {key for key, _ in _outcomes(entries)} - changes.keys())
 
     async def finish() -> None:
         if repair.from_step is not None:  # or a wait that has timed out would do so again at once
