@@ -274,3 +274,12 @@ def test_options_need_a_finalized_app_and_declaring_a_limit_finalizes_it():
             assert rig.running.watcher.table.is_finalized
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("options", [{"deadline": -5}, {"deadline": 0}, {"after": 5, "deadline": 5}], ids=str)
+@limited(None, {"concurrency": 1})
+async def test_run_whose_deadline_has_passed_starts_no_step(world, options):
+    runs = [await world.start(workflow, "run", **options) for workflow in (world.Flow, world.Job)]
+    await world.rig.clock.advance(5)
+    assert ([(await run.status()).status for run in runs], world.log) == (["canceled"] * 2, [])
+    await world.expect(world.jobs, admitted_runs=0, queued_runs=0)

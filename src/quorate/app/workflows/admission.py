@@ -58,11 +58,16 @@ async def apply_options(stored: StoredRun, program: Program, options: StartOptio
     await stored.save(group=options.group, priority=options.priority or 0, deadline=deadline)
     if deadline is not None:
         await stored.state.set_reminder(DEADLINE, deadline)
-    if options.after:
+    if options.after or _is_late(stored, now):
         await stored.save(is_queued=True, is_waiting=True, begins=now + options.after)
         await stored.state.set_reminder(START, now + options.after)
     elif program.limit is not None:
         await _enqueue(stored, program, now)
+
+
+def _is_late(stored: StoredRun, now: float) -> bool:
+    """Return whether the deadline has passed. Such a run stays queued until the deadline's reminder cancels it."""
+    return stored.record.deadline is not None and stored.record.deadline <= now
 
 
 async def _enqueue(stored: StoredRun, program: Program, since: float) -> None:
@@ -75,7 +80,7 @@ async def _enqueue(stored: StoredRun, program: Program, since: float) -> None:
 
 async def end_delay(stored: StoredRun, program: Program, now: float) -> dict[str, Any] | None:
     """Go on after the time of ``after=``. Returns the changes of the record if the run begins now."""
-    if not stored.record.is_queued or stored.record.limit:
+    if not stored.record.is_queued or stored.record.limit or _is_late(stored, now):
         return None
     if program.limit is None:
         return {"is_queued": False, "admitted": now}
@@ -84,8 +89,10 @@ async def end_delay(stored: StoredRun, program: Program, now: float) -> dict[str
 
 
 async def admit(stored: StoredRun, program: Program, must_confirm: bool, now: float) -> dict[str, Any] | None:
-    """Take the place in a limit. Returns the changes of the record, or None if the code names another limit now."""
+    """Take the place in a limit. Returns the changes of the record, or None if the run stays queued."""
     record = stored.record
+    if _is_late(stored, now):
+        return None
     if program.limit is not None and program.limit.name != record.limit:
         await stored.tell_limit("leave")
         await _enqueue(stored, program, record.queued_at)
