@@ -11,7 +11,7 @@ from app.support.fault_rig import PATIENCE, until
 from cli.alerts import check_alerts, needs_promtool, value
 from quorate.app.workflows import places
 from quorate.app.workflows.control import RunControl
-from quorate.app.workflows.driver import Driver
+from quorate.app.workflows.driver import LINGER_STEPS, Driver
 
 pytestmark = pytest.mark.portable
 
@@ -281,3 +281,36 @@ async def test_calls_of_many_runs_to_a_busy_key_wait_in_order(world):
     world.gates["gate"].open()
     await world.rig.settle()
     assert world.log == names
+
+
+@limited({"concurrency": 1})
+async def test_parked_run_that_a_signal_makes_stuck_takes_no_place(world):
+    async def script(self, input):
+        waiting = asyncio.ensure_future(self.ask("never"))
+        1 / await self.go.wait()
+        await waiting
+
+    async with world.model.acquire():
+        run = await world.start(world.Flow, "run", script=script)
+        await world.rig.settle()
+        await run.signal(world.Flow.go, 0)
+        await world.rig.settle()
+        assert (await run.status()).status == "stuck"
+    await world.rig.settle()
+    assert (await world.model.status()).holders == ()
+
+
+@pytest.mark.parametrize("steps", [LINGER_STEPS - 1, LINGER_STEPS])
+@limited({"concurrency": 1})
+async def test_timer_of_a_long_run_fires_while_a_step_waits_for_a_place(world, steps):
+    async def script(self, input):
+        await q.map(self.do, ["x"] * steps, window=1)
+        try:
+            await asyncio.wait_for(self.ask("never"), 2)
+        except asyncio.TimeoutError:
+            return "timed out"
+
+    async with world.model.acquire():
+        run = await world.start(world.Flow, "run", script=script)
+        await world.rig.clock.advance(2)
+        assert (await run.status()).status == "completed"

@@ -346,6 +346,8 @@ class Driver:
             return self._stop_resting()
         del self._engine.busy[self]
         self._next = Driver._stop_resting
+        if self._steps.places and (timer := self._stored.record.timer) is not None:  # no reminder has that time
+            return self._sleep(min(LINGER_SECONDS, timer - self._engine.clock.now()))
         return self._sleep(LINGER_SECONDS)
 
     def _stop_resting(self) -> Work:
@@ -619,6 +621,7 @@ class Driver:
             stuck_at=stored.record.stuck_at if stored.record.status == "stuck" else self._engine.clock.now(),
         )  # fmt: skip
         self._enter("settling")
+        self._engine.parking.release(self._activation.owned, self._activation.key)
         # A call goes on in its receiver anyway, and so does an attempt in another worker.
         self._steps.stop(lambda attempt: attempt.entry.kind != "call" and attempt.entry.runner is None)
         self.unload()

@@ -63,8 +63,7 @@ class OpenSteps:
                 self.pause(key, entry)
         self.collect(entries, cancel=False)
         parking, activation = self.site.engine.parking, self.site.activation
-        if parking.parked and (places := parking.find(activation.owned, activation.key)):
-            places.release_all(kept=() if replay.fault else replay.steps)
+        parking.release(activation.owned, activation.key, kept=() if replay.fault else replay.steps)
 
     def collect(self, entries: Mapping[str, JournalEntry], *, cancel: bool) -> bool:
         """Wait for the attempts that go on in other workers, or cancel them. Returns whether there are any."""

@@ -68,6 +68,11 @@ class Parking:
         """Return the tickets of a parked run."""
         return self.parked.get(owned.slot_id, {}).get(key)
 
+    def release(self, owned: OwnedSlot, key: bytes, kept: Container[str] = ()) -> None:
+        """End the waits of all steps but some, if their run is parked."""
+        if self.parked and (places := self.find(owned, key)):
+            places.release_all(kept)
+
     def wake(self, owned: OwnedSlot, key: bytes) -> None:
         """Have a run loaded. If that fails, its reminder keeps trying."""
 
