@@ -483,8 +483,8 @@ class Runs(Component[str]):
         await self._record(is_running=True)
         if self._driver is not None:
             self._driver.end()
-        if places := self.engine.parking.find(self._activation.owned, self._activation.key):
-            places.release_all()
+        self.engine.parking.release(self._activation.owned, self._activation.key)
+        self.engine.environment.problems.remove_key(self._activation.owned, self._activation.key)
         await self._stored.end(b"", Error("Canceled", f"{self._activation} was ended by an operator"), cancel="raised")
         self.on_driver_stop(self._driver)
 

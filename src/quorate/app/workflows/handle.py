@@ -31,7 +31,17 @@ from quorate.app.workflows.journal import JournalEntry, StartOptions, WorkflowSt
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
-from quorate.errors import ConfigError, InvalidArgument, Moved, Overloaded, RequestTimeout, Unreachable, Unsupported
+from quorate.errors import (
+    ConfigError,
+    ConnectionLost,
+    Indeterminate,
+    InvalidArgument,
+    Moved,
+    Overloaded,
+    RequestTimeout,
+    Unreachable,
+    Unsupported,
+)
 
 __all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait"]
 
@@ -314,7 +324,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     def result(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, Out]:
         """Wait for the end of the run, and return its result or raise its error.
 
-        Raises RequestTimeout if the run has not ended after ``timeout``, and NoSuchRun.
+        The wait goes on through moves, outages and the death of a worker. After ``timeout`` it raises RequestTimeout,
+        or a subclass of NotHappened if no worker serves the run then. Raises NoSuchRun for an unknown id.
         """
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()
@@ -336,8 +347,10 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 entry: JournalEntry = await self.caller.call(
                     self._with(wait + ANSWER_SECONDS, None), method, (wait,), {}
                 )
-            except (Moved, Overloaded, RequestTimeout, Unreachable):
+            except (Indeterminate, Moved, Overloaded, Unreachable) as error:
                 if time.monotonic() >= deadline:
+                    if isinstance(error, ConnectionLost):  # the next owner may have been waiting since
+                        raise RequestTimeout(f"{self!r} has no result within the timeout: {error}") from error
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from quorate.app.model.context import current
 from quorate.app.workflows.replay import RunContext
-from quorate.errors import Canceled, InvalidArgument
+from quorate.errors import InvalidArgument
 
 __all__ = ["map"]
 
@@ -40,15 +40,16 @@ async def map(
     if type(window) is not int or window < 1:
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     results: list[Any] = list(items)
-    pending, was_canceled = enumerate(results), _is_run_canceled()
+    pending = enumerate(results)
 
     async def work() -> None:
         for index, item in pending:
+            was_canceled = _is_run_canceled()
             try:
                 results[index] = await function(item)
-            except Exception as error:  # noqa: PERF203
-                # The result of a canceled child raises Canceled too, and that is an ordinary error.
-                is_cancel = isinstance(error, Canceled) and _is_run_canceled() and not was_canceled
+            except Exception as error:
+                # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
+                is_cancel = _is_run_canceled() and not was_canceled
                 if is_cancel or not return_exceptions:
                     raise
                 results[index] = error

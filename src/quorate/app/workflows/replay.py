@@ -319,6 +319,7 @@ class Replay(BaseReplay):
         elif self.is_ending or self.fault is not None:
             return
         elif entry.cancels_tasks:
+            self._restart = None  # a restart whose clean-up is still under way must not outlive the cancel
             self._cancellation = Cancellation(self.loop, text)
         else:
             waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
