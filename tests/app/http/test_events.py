@@ -7,11 +7,14 @@ import resource
 import sys
 
 import pytest
+from fastapi import FastAPI
 
-from app.support.apps.http_app import gates, ran
+import quorate.aio
+from app.support.apps.http_app import allow_all, gates, ran
+from app.support.apps.streaming_app import Streaming
 from app.support.event_loop import in_event_loop
-from app.support.web import eventually, parse_events, problem, send_raw, shop, status_of
-from quorate.app.http import events
+from app.support.web import eventually, parse_events, problem, send_raw, serve, shop, status_of
+from quorate.app.http import events, router
 
 
 @pytest.mark.parametrize("is_remote", [False, True], ids=["worker", "caller"])
@@ -151,3 +154,17 @@ def test_ten_thousand_streams_that_never_read_stay_within_a_bound():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(events, "STALL_SECONDS", 600)
         asyncio.run(main())
+
+
+@in_event_loop
+async def test_browser_that_resumes_an_output_during_an_outage_is_not_told_to_give_up():
+    """An EventSource never connects again after a status other than 200."""
+    world, api = Streaming(), FastAPI()
+    api.include_router(router(world.app, expose=[world.Flow.words], authorize=allow_all, timeout=0.2))
+    async with quorate.aio.local() as client:
+        async with world.app.run(client):
+            await world.start(lambda self, input: self.go.wait())
+        async with world.app.connect(client), serve(api, "") as web:
+            response = await web.get("/Flow/run/outputs/words", headers={"Last-Event-ID": "0"})
+    assert response.status_code == 200
+    assert response.text.startswith("event: problem\n")

@@ -11,6 +11,7 @@ try:
 except ImportError as error:
     raise ImportError("quorate.app.http needs FastAPI: pip install fastapi") from error
 
+import logging
 from collections.abc import Iterable
 
 from quorate.app.application import App
@@ -20,10 +21,13 @@ from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route
 from quorate.app.http.operations import find_operations
 from quorate.app.http.parsing import BodyLimits, RequestParser
+from quorate.app.http.results import is_open
 from quorate.app.http.schemas import Schemas
 from quorate.errors import ConfigError
 
 __all__ = ["router"]
+
+_log = logging.getLogger("quorate.app")
 
 
 def router(
@@ -61,13 +65,14 @@ def router(
     routes, schemas, limits = APIRouter(), Schemas(app), BodyLimits(max_body_bytes, seconds)
     for operation in find_operations(app, expose):
         parser = RequestParser(operation, schemas, limits)
+        descriptions = {verb: describe_route(operation, verb, schemas) for verb in operation.verbs}
         endpoint = RouteHandler(operation, parser, authorize, seconds, streams)
-        for verb in operation.verbs:
-            routes.add_api_route(
-                operation.path,
-                endpoint.serve,
-                methods=[verb],
-                response_class=Response,
-                **describe_route(operation, verb, schemas),
-            )
+        for verb, description in descriptions.items():
+            routes.add_api_route(operation.path, endpoint.serve, methods=[verb], response_class=Response, **description)
+        if is_open(operation.result):
+            _log.warning(
+                "the router cannot mask secrets in the responses of %s.%s, because their type has a place for any "
+                "value: annotate every part of it",
+                operation.definition.name, operation.name,
+            )  # fmt: skip
     return routes

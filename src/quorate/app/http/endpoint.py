@@ -25,6 +25,7 @@ from quorate.errors import (
     InvalidArgument,
     LimitExceeded,
     Moved,
+    NoQuorum,
     NoSuchRun,
     NotHappened,
     Overloaded,
@@ -191,13 +192,17 @@ class RouteHandler:
         run = self._target(parsed)
 
         async def events() -> AsyncGenerator[bytes, None]:
-            if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
-                yield b""
-            async for number, item in run.events(self._operation.member, after=parsed.after):
-                if isinstance(item, Retried):
-                    yield format_event(msgspec.json.encode(item), name="retried", number=number)
-                else:
-                    yield format_event(self._encode(item), number=number)
+            try:
+                if (await run.status()).ended is None:  # otherwise the first item, or its absence, decides the status
+                    yield b""
+                async for number, item in run.events(self._operation.member, after=parsed.after):
+                    if isinstance(item, Retried):
+                        yield format_event(msgspec.json.encode(item), name="retried", number=number)
+                    else:
+                        yield format_event(self._encode(item), number=number)
+            except (Indeterminate, Moved, NoQuorum, Overloaded, Unreachable) as error:
+                # A browser connects again only after the status 200.
+                yield format_event(problem_of(error, self._extensions).encode(self._extensions), name="problem")
 
         return EventStream(events(), self._streams, self._extensions)
 

@@ -10,8 +10,9 @@ import logging
 from typing import Any, Final, final
 
 from fastapi import Response
+from pydantic import PydanticUserError
 
-from quorate.app.http.results import json_encoder
+from quorate.app.http.results import json_encoder, shown_attributes
 from quorate.app.model.extensions import Extensions
 from quorate.errors import (
     CallFailed,
@@ -92,11 +93,12 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
     exceptions = extensions.exceptions
     if (declared := exceptions.declared_class(error)) is not None:
         name, status = declared.__name__, exceptions.statuses[declared]
-        attributes = {key: value for key, value in exceptions.attributes_of(error).items() if not key.startswith("_")}
-        problem = HttpProblem(name, exceptions.text_of(error), title=name, status=status, attributes=attributes)
+        attributes, types = exceptions.attributes_of(error), exceptions.types_of(declared)
+        problem = HttpProblem(name, exceptions.text_of(error), title=name, status=status)
         try:
+            problem.members["attributes"] = shown_attributes(attributes, types, extensions.codec)
             problem.encode(extensions)
-        except (TypeError, ValueError, RecursionError) as failure:
+        except (TypeError, ValueError, RecursionError, PydanticUserError) as failure:
             _log.warning("the attributes of %s cannot be sent as JSON: %s", name, failure)
             problem.members["attributes"] = {}
         return problem

@@ -49,7 +49,7 @@ class Schemas:
     def of(self, annotation: Any, mode: Mode) -> Schema:
         """Return the schema of a type in requests ("validation") or in responses. Raises ConfigError."""
         try:
-            if (adapter := adapter_for(annotation, self._codec)) is not None:
+            if (adapter := adapter_for(annotation, self._codec, is_response=mode == "serialization")) is not None:
                 tops, rest = adapter.json_schemas([(0, mode, adapter)], by_alias=False)
                 schema, local = tops[0, mode], rest.get("$defs", {})
             else:
