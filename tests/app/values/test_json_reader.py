@@ -137,3 +137,8 @@ def test_deep_value_is_refused():
         value = [value]
     with pytest.raises(InvalidField, match="nested too deeply"):
         read_value(value, Any, Codec())
+
+
+def test_json_in_a_windows_code_page_is_refused_with_its_cause():
+    with pytest.raises(InvalidArgument, match="save it as UTF-8"):
+        parse_json('{"name": "Müller"}'.encode("cp1252"))

@@ -186,6 +186,8 @@ def parse_json(text: bytes, *, is_shell: bool = False) -> Any:
         return _decode_json(text.decode(json.detect_encoding(text), "surrogatepass"))
     except InvalidArgument:
         raise
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"invalid JSON: {error}; save it as UTF-8") from None
     except (ValueError, RecursionError) as error:
         shown, example = text[:60].decode(errors="replace"), "'\"anna\"'" if is_shell else '"anna"'
         raise InvalidArgument(f"invalid JSON {shown!r}: {error}; text needs double quotes, as in {example}") from None
