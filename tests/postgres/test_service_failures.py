@@ -14,7 +14,7 @@ from polling import until
 from postgres.ledger import PATIENCE
 from postgres.proxy import Firewall, Proxy
 from postgres.setups import connect, dump, restore, role_of, vanish
-from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, Rejected
+from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, QuorateError, Rejected
 from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture import host
 from recipes.waiting import ThreadCall
@@ -391,3 +391,28 @@ def test_short_lived_clients_add_up_the_time_for_which_grants_are_withheld(postg
     with connect(alone) as client:
         assert client.status()["withheld_seconds"] == 0
         assert client.lock("x", lease=2).acquire(PATIENCE)
+
+
+def test_program_that_only_tries_a_lock_ends_a_pause_that_no_client_has_counted_down(postgres, alone):
+    schema = role_of(alone)
+    with connect(alone) as client:
+        client.wait_ready(PATIENCE)
+    postgres.sql(f"CALL {schema}.quorate_kv_restored()")
+    postgres.sql(f"UPDATE {schema}.quorate_kv_head SET era_began = now() - interval '1 hour', withheld_ms = 2000")
+    started = time.monotonic()
+    with connect(alone) as client:
+        assert client.lock("nightly").acquire(0)
+    assert time.monotonic() - started >= 2
+
+
+def test_candidate_is_not_shown_as_leader_while_grants_are_withheld(postgres, alone):
+    schema = role_of(alone)
+    with connect(f"{alone}&max_lease=600") as client:
+        client.wait_ready(PATIENCE)
+    postgres.sql(f"CALL {schema}.quorate_kv_restored()")
+    with connect(alone) as client, quorate.connect(alone, timeout=1) as observer:
+        campaign = ThreadCall(lambda: client.election("boss").campaign(timeout=PATIENCE))
+        until(lambda: postgres.sql(f"SELECT 1 FROM {schema}.quorate_kv_rows WHERE position('boss' in key) > 0"))
+        assert _try(observer.election("boss").leader) is None
+    with pytest.raises(QuorateError):
+        campaign.result()

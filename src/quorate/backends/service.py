@@ -157,7 +157,8 @@ class Session(Protocol):
 
     It may also have a method ``withholds_grants()``. While that returns true, the service may have forgotten a holder,
     so entries of permits wait even if they are the first. Then it and its service also have ``doubts(row)``, which says
-    whether an entry may have been released in commits that were lost. Such an entry passes no fence and is not shown.
+    whether an entry waits in that way, or may have been released in commits that were lost. Such an entry passes no
+    fence and is not shown.
     """
 
     @property

@@ -26,7 +26,7 @@ from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import KeyRow
 from quorate.errors import AccessDenied, LimitExceeded, QuorateError, Unreachable
 
-__all__ = ["TTL_MIN", "Keeper", "Lease"]
+__all__ = ["PAUSE_SECONDS", "TTL_MIN", "Keeper", "Lease"]
 
 TTL_MIN: Final = 0.5
 RENEW_SHARE: Final = 1 / 5
@@ -246,10 +246,15 @@ class Keeper:
     # What others have left
 
     def doubts(self, row: KeyRow) -> bool:
-        """Return whether a row may be back from the past, after its owner has given it up. Any thread may call this."""
+        """Return whether the first entry of a permit may not hold it. Any thread may call this.
+
+        An old entry may be back from the past, after its owner has given it up. A new one waits for its grant.
+        """
         channel, sighting = self._channel, self._sightings.get(row.session)
-        if channel.head is None or row.create_revision >= channel.head.era or channel.withheld_until < time.monotonic():
+        if channel.head is None or channel.withheld_until < time.monotonic():
             return False
+        if row.create_revision >= channel.head.era:
+            return True
         is_own = any(lease.id == row.session and time.monotonic() < lease.deadline for lease in self._leases.copy())
         return not is_own and not (sighting is not None and sighting.was_renewed)
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from quorate.backends.postgres.channel import Channel
-from quorate.backends.postgres.leases import Keeper, Lease
+from quorate.backends.postgres.leases import PAUSE_SECONDS, Keeper, Lease
 from quorate.backends.postgres.thread import LoopThread
 from quorate.backends.postgres.watch import NO_END, Watch, Watcher, hint_of, row_of
 from quorate.backends.reply import Reply
@@ -20,6 +21,10 @@ VALUE_BYTES_MAX: Final = 1 << 20
 
 _GET: Final = "SELECT * FROM {schema}.quorate_kv_get($1, $2, $3)"
 _RANGE: Final = "SELECT * FROM {schema}.quorate_kv_range($1, $2, $3, $4, $5, $6)"
+_IS_PAUSE_OVERDUE: Final = (  # it takes the run and the revision, and returns a revision, as the routines do
+    "SELECT $2::bigint, era_began + max_lease_ms * interval '1 ms' < clock_timestamp(), $1::text"
+    " FROM {schema}.quorate_kv_head"
+)
 _COMMIT: Final = (
     "CALL {schema}.quorate_kv_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL, NULL, NULL, NULL, NULL)"
 )
@@ -61,14 +66,22 @@ class PostgresSession:
         return time.monotonic() < self._channel.withheld_until
 
     def outlast_owners(self, start: bytes, end: bytes) -> Reply[bool]:
-        """Wait for the overdue owners of a range, as `leases.py` describes. Return whether one has ended."""
+        """Wait for the overdue owners of a range, as `leases.py` describes, and for an overdue pause of grants.
+
+        Returns whether one of them has ended.
+        """
         return self._thread.ask(self._outlast_owners, start, end)
 
     async def _outlast_owners(self, start: bytes, end: bytes) -> bool:
+        # Only connected clients count the pause down, so programs that only try would need hundreds of runs.
+        is_pause_overdue = self.withholds_grants() and bool((await self._channel.fetch(_IS_PAUSE_OVERDUE, tuple))[0][1])
+        while is_pause_overdue and self.withholds_grants():
+            self._check_alive()
+            await asyncio.sleep(PAUSE_SECONDS)
         if not await self._keeper.overdue():
-            return False
+            return is_pause_overdue
         owners = {row.session for row in (await self._range(start, end, 0, True)).rows}
-        return not owners or await self._keeper.outlast_overdue(owners)
+        return not owners or await self._keeper.outlast_overdue(owners) or is_pause_overdue
 
     def _check_alive(self) -> None:
         if self._lease.is_over:
