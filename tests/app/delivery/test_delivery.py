@@ -169,7 +169,9 @@ async def test_dropped_hints_are_not_passed_forever_by_new_messages(rig):
 
 
 @rigged
-async def test_sweeps_leave_room_for_calls_in_a_store_that_is_behind(rig):
+async def test_sweeps_leave_room_for_calls_in_a_store_that_is_behind(rig, monkeypatch):
+    monkeypatch.setattr("quorate.app.core._core.WINDOW_MIN", 256)  # one slow request would halve the window
+
     @rig.app.sharded(slots=1)
     class Hits(Counter): ...
 

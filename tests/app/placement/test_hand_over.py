@@ -10,6 +10,7 @@ import pytest
 
 import quorate.aio
 import quorate.app as q
+from app.support.fault_rig import until
 from quorate.app.admin import operations
 from quorate.app.core.records.slots import CLAIMS
 from quorate.app.core.records.wire import HandOver, Message, Reply
@@ -26,6 +27,11 @@ class Cell(q.Component[str]):
     @q.call
     async def epoch_after(self, seconds: float) -> int:
         await asyncio.sleep(seconds)
+        return self.epoch
+
+    @q.call
+    async def epoch_while_moving(self) -> int:
+        await until(lambda: self._activation.owned.closing)
         return self.epoch
 
 
@@ -74,8 +80,10 @@ def test_calls_follow_a_key_although_their_caller_has_not_seen_its_move(
         key = key_of(first)
         cell = Cell.at(key, timeout=30)
         before = await cell.epoch_after(0.0)
+        [activation] = first.host.activations()
         await caller.watcher.stop()
-        slow = asyncio.ensure_future(cell.epoch_after(0.05))
+        slow = asyncio.ensure_future(cell.epoch_while_moving())
+        await until(lambda: any(call.name == "epoch_while_moving" for call in activation.running()))
         waiting = asyncio.ensure_future(cell.epoch_after(0.0))
         await move(key, second)
         assert await slow == before, "a call that runs may finish"
