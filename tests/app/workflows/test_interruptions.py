@@ -7,9 +7,10 @@ import pytest
 import quorate.app as q
 from app.support.apps.limited_app import limited, wait_for_go
 from app.support.fault_rig import until
-from quorate import NotHappened, RequestTimeout
+from quorate import NotHappened, RequestTimeout, Unreachable
 from quorate.app.workflows import handle
 from quorate.app.workflows.control import RunControl
+from quorate.app.workflows.stored import DEADLINE
 
 pytestmark = pytest.mark.portable
 
@@ -86,3 +87,86 @@ async def test_result_keeps_waiting_after_the_worker_is_killed(world, monkeypatc
         await impatient
     await run.signal(world.Flow.go, "done")
     assert await patient == "done"
+
+
+@pytest.mark.parametrize("how", ["timeout", "failure beside it"])
+@limited()
+async def test_interrupted_map_starts_no_item_after_a_clean_up_that_fails(world, how):
+    async def script(self, input):
+        async def item(name):
+            try:
+                await (self.sleep(100) if name == "a" else self.do(name))
+            finally:
+                await self.do(f"close {name}")
+
+        mapping = q.map(item, "abc", window=1, return_exceptions=True)
+        try:
+            await (
+                asyncio.wait_for(mapping, 5) if how == "timeout" else asyncio.gather(mapping, self.go.wait(timeout=5))
+            )
+        except asyncio.TimeoutError:
+            return "timed out"
+
+    world.acts["close a"] = fail
+    run = await world.start(world.Flow, "run", script=script)
+    await world.rig.clock.advance(5)
+    assert world.log == ["close a"]
+    assert (await run.status()).status == ("completed" if how == "timeout" else "failed")
+
+
+@limited()
+async def test_clean_up_that_fails_in_a_canceled_map_does_not_interrupt_the_others(world):
+    async def script(self, input):
+        async def item(name):
+            try:
+                await self.sleep(100)
+            finally:
+                for action in ("close", "unlock", "refund"):
+                    await self.do(f"{action} {name}")
+
+        await q.map(item, "ab", window=2, return_exceptions=True)
+
+    world.acts["close a"] = fail
+    run = await world.start(world.Flow, "run", script=script)
+    await world.rig.settle()
+    await run.cancel()
+    await world.rig.settle()
+    assert ((await run.status()).status, world.log[-1]) == ("canceled", "refund b")
+
+
+@limited()
+async def test_result_waits_while_the_store_cannot_read_a_large_outcome(world):
+    async def fail_once(*arguments):
+        store.get = get
+        raise Unreachable("away")
+
+    run = await world.start(world.Flow, "run", large := "x" * 3000)
+    await world.rig.settle()
+    await world.rig.crash(run)
+    await run.status()
+    store = world.rig.running.store
+    get, store.get = store.get, fail_once
+    assert await run.result() == large
+    assert store.get is get
+
+
+@limited()
+async def test_run_that_is_resumed_after_its_deadline_starts_no_step(world):
+    async def refuse():
+        raise Unreachable("away")
+
+    def commit(one):
+        if not any(entry.name == DEADLINE and entry.value is None for entry in one.entries):
+            return write(one)
+        store.commit = write
+        return refuse()
+
+    world.acts["a"] = fail
+    run = await world.start(world.Flow, "run", script=lambda self, input: self.do("a"), deadline=5)
+    await world.rig.clock.advance(10)
+    del world.acts["a"]
+    store = world.rig.running.store
+    write, store.commit = store.commit, commit
+    await run.resume()
+    await world.rig.clock.advance(100)
+    assert ((await run.status()).status, world.log) == ("canceled", ["a"])

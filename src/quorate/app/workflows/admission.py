@@ -109,6 +109,8 @@ async def queue_again(stored: StoredRun, program: Program, now: float) -> None:
         await stored.state.set_reminder(DEADLINE, stored.record.deadline)
     if program.limit is not None:
         await _enqueue(stored, program, now)
+    elif _is_late(stored, now) and not stored.record.cancel:
+        await stored.save(cancel="requested")  # its steps would race with the reminder
 
 
 async def cancel_queued(stored: StoredRun, *, is_late: bool) -> None:

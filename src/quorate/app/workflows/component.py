@@ -317,7 +317,11 @@ class Runs(Component[str]):
                 deadlines.remove(waiter)
         record = self._stored.record
         if record.ended is not None:
-            yield await self._stored.outcome()
+            try:
+                outcome = await self._stored.outcome()
+            except QuorateError as error:  # a large one has a row, and the store is away
+                raise Refused(Unreachable(str(error))) from None
+            yield outcome
             if has_waited and not self._waiters and self._activation.streams == 1:
                 self._activation.fail()  # deactivate: it is rarely read again, and young objects are cheap to collect
         else:

@@ -44,10 +44,12 @@ async def map(
 
     async def work() -> None:
         for index, item in pending:
-            was_canceled = _is_run_canceled()
+            was_canceled, was_interrupted = _is_run_canceled(), gathering._cancel_requested
             try:
                 results[index] = await function(item)
             except Exception as error:
+                if return_exceptions and gathering._cancel_requested and not was_interrupted:
+                    raise asyncio.CancelledError from error  # the error of a clean-up must not replace the cancel
                 # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
                 is_cancel = _is_run_canceled() and not was_canceled
                 if is_cancel or not return_exceptions:
@@ -55,8 +57,9 @@ async def map(
                 results[index] = error
 
     tasks = [asyncio.ensure_future(work()) for _ in range(min(window, len(results)))]
+    gathering: Any = asyncio.gather(*tasks)  # it remembers a cancel, which a task of Python 3.10 does not
     try:
-        await asyncio.gather(*tasks)
+        await gathering
     except asyncio.CancelledError:  # it has reached all tasks, and a second one would interrupt their clean-up
         raise
     except Exception:
