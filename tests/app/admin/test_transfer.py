@@ -22,6 +22,7 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import MARKERS
 from quorate.app.state.store import Row
 from quorate.app.stores.cluster import ClusterRows
+from quorate.app.stores.postgres.store import PostgresStore
 from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["cluster", "deployments", "service_url"]  # this cluster has three nodes, unlike that of conftest.py
@@ -189,7 +190,9 @@ def test_worker_that_slept_through_a_migration_does_not_rejoin(run, url, start_w
     [worker] = start_workers("sleeper", program=Path(ledger.__file__))
     assert "stop its workers first (sleeper)" in run("export", "state", code=1)
     worker.pause()
-    until(lambda: not rows_of(url, "live/workers/"))
+    with quorate.connect(url) as client:  # on PostgreSQL, only a client that stays ends a dead session
+        client.wait_ready(60)
+        until(lambda: not rows_of(url, "live/workers/"))
     run("migrate", "--slots=Account=3")
     run("migrate", "--slots=Account=8")  # so that its declarations are right again
     worker.resume()
@@ -200,8 +203,9 @@ def test_worker_that_slept_through_a_migration_does_not_rejoin(run, url, start_w
 @pytest.mark.slow
 def test_incomplete_copy_fails_verification(run, url, monkeypatch):
     fill(url, None)
-    restore = ClusterRows.restore
-    monkeypatch.setattr(ClusterRows, "restore", lambda self, rows: restore(self, rows[1:]))
+    target = PostgresStore if url.startswith("postgres") else ClusterRows
+    restore = target.restore
+    monkeypatch.setattr(target, "restore", lambda self, rows: restore(self, rows[1:]))
     assert "checksum" in run("migrate", f"--to-url={url}-new", code=1)
     with pytest.raises(ConfigError, match="has not finished"):
         deposit(f"{url}-new", None)

@@ -28,6 +28,7 @@ def quick_joins(monkeypatch):
     # A slow machine must not turn a planned move into a lost one.
     monkeypatch.setattr(membership, "HANDOVER_SECONDS", PATIENCE / 2)
     monkeypatch.setattr("quorate.app.workflows.driver.FINISH_SECONDS", PATIENCE / 2)
+    monkeypatch.setattr("quorate.app.runtime.watchdog.BLOCKED_SECONDS", 3600.0)  # nor an outage into a blocked loop
     with ignore_unaccepted_sockets():
         yield
 

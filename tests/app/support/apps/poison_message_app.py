@@ -1,5 +1,6 @@
 """An app with a message that ends its worker."""
 
+import asyncio
 import os
 import time
 
@@ -23,6 +24,7 @@ class Account(q.Component[str]):
         with quorate.connect(url) as client:  # blocks the loop until the worker has lost its session
             while client.get(f".quorate/app/fragile/live/workers/{app.running.name}") is not None:
                 time.sleep(0.05)
+        await asyncio.Event().wait()  # PostgreSQL accepts a commit until the next owner has fenced the slot
 
     @q.call(idempotent=True)
     async def add(self) -> None:

@@ -40,3 +40,5 @@ class Risky(q.Workflow[tuple[str, str], None]):
         with quorate.connect(url) as client:  # blocks the loop until the worker has lost its session
             while effect == "block" and client.get(f".quorate/app/fragile/live/workers/{app.running.name}"):
                 time.sleep(0.05)
+        if effect == "block":
+            await asyncio.Event().wait()  # PostgreSQL accepts a commit until the next owner has fenced the slot
