@@ -205,6 +205,12 @@ def coverage(session: nox.Session) -> None:
             session.error(f"coverage.py saw no compiled line:\n{report}")
 
 
+@stage
+def postgres(session: nox.Session) -> None:
+    """Test the oldest and the newest PostgreSQL as the store and alone, with a minute for each run of torture."""
+    session.run("tests/nightly/postgres", *session.posargs, env={"MINUTES": "1", "CI_CURRENT_STAGE": None})
+
+
 def active_python() -> str:
     return shutil.which("python") or "python"
 
