@@ -40,7 +40,13 @@ def schema(store):
 
 
 def disconnect(role):
-    return f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = '{role}'"
+    """Return a statement that ends the connections of a role and waits, which PostgreSQL 13 cannot do by itself."""
+    return f"""DO $$ DECLARE pids int[] := ARRAY(SELECT pid FROM pg_stat_activity WHERE usename = '{role}'); BEGIN
+        PERFORM pg_terminate_backend(unnest(pids));
+        WHILE EXISTS (SELECT FROM pg_stat_activity WHERE pid = ANY(pids)) LOOP
+            PERFORM pg_sleep(0.01), pg_stat_clear_snapshot();
+        END LOOP;
+    END $$"""
 
 
 def fault(postgres, schema, name):
