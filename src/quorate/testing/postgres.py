@@ -179,7 +179,12 @@ class PostgresServer(_Server):
 
     def promote(self) -> None:
         """Make this standby a primary."""
-        self.sql(f"SELECT pg_promote(wait_seconds => {START_SECONDS:.0f})")
+        self.sql("SELECT pg_promote(wait => false)")  # the snapshot of a waiting statement can block the recovery
+        deadline = time.monotonic() + START_SECONDS
+        while self.sql("SELECT pg_is_in_recovery()") != "f":
+            if time.monotonic() > deadline:
+                raise NodeFailed(f"the standby was not promoted within {START_SECONDS:g} s")
+            time.sleep(0.02)
 
     def follow(self, primary: PostgresServer) -> None:
         """Discard the data of this server, and restart it as a standby of one that has the same password."""
