@@ -132,6 +132,8 @@ class Execution:
         variable.set(self._message())
 
     async def name(self):
+        if sys.version_info[:2] == (3, 13):
+            await asyncio.sleep(0)  # its create_task() overwrites the name that an eager task sets in its first step
         asyncio.current_task().set_name("named")
 
     async def attribute(self):
