@@ -416,3 +416,11 @@ def test_candidate_is_not_shown_as_leader_while_grants_are_withheld(postgres, al
         assert _try(observer.election("boss").leader) is None
     with pytest.raises(QuorateError):
         campaign.result()
+
+
+def test_operator_can_lift_revisions_above_the_highest_token(postgres, alone):
+    with connect(alone) as client:
+        client.wait_ready(PATIENCE)
+    postgres.sql(f"CALL {role_of(alone)}.quorate_kv_restored({2**52})")
+    with connect(alone) as client:
+        assert client.put("k", b"") > 2**52

@@ -1,5 +1,7 @@
 """Secrets and excluded fields stay on the server, or the router says that it cannot see them."""
 
+from collections import OrderedDict
+from collections.abc import MutableMapping
 from typing import Any
 
 import msgspec
@@ -72,7 +74,9 @@ async def test_results_and_errors_show_no_secret_and_no_excluded_field(annotatio
     assert "cannot mask" not in caplog.text
 
 
-@pytest.mark.parametrize("annotation", [Any, object, dict, list, dict[str, Any], Envelope])
+@pytest.mark.parametrize(
+    "annotation", [Any, object, dict, list, set, MutableMapping, OrderedDict, dict[str, Any], Envelope]
+)
 def test_router_warns_about_a_result_whose_type_is_open(annotation, caplog):
     expose(annotation)
     assert "cannot mask secrets in the responses of Account.show" in caplog.text

@@ -7,7 +7,7 @@ import pytest
 import quorate.app as q
 from app.support.apps.limited_app import limited, wait_for_go
 from app.support.fault_rig import until
-from quorate import NotHappened, RequestTimeout, Unreachable
+from quorate import AccessDenied, CallFailed, NotHappened, RequestTimeout, Unreachable
 from quorate.app.workflows import handle
 from quorate.app.workflows.control import RunControl
 from quorate.app.workflows.stored import DEADLINE
@@ -170,3 +170,17 @@ async def test_run_that_is_resumed_after_its_deadline_starts_no_step(world):
     await run.resume()
     await world.rig.clock.advance(100)
     assert ((await run.status()).status, world.log) == ("canceled", ["a"])
+
+
+@limited()
+async def test_result_does_not_wait_for_a_store_that_denies_access(world, monkeypatch):
+    async def deny(*arguments):
+        raise AccessDenied("wrong password")
+
+    run = await world.start(world.Flow, "run", "x" * 3000)
+    await world.rig.settle()
+    await world.rig.crash(run)
+    await run.status()
+    monkeypatch.setattr(world.rig.running.store, "get", deny)
+    with pytest.raises(CallFailed, match="wrong password"):
+        await run.result(timeout=20)

@@ -1,5 +1,7 @@
 """``q.map`` awaits a step for each item, with a bound on how many are open."""
 
+import asyncio
+
 import pytest
 
 import quorate.app as q
@@ -60,3 +62,11 @@ async def test_errors_may_be_returned_but_the_cancel_of_the_run_is_raised(world)
 async def test_window_is_a_whole_number(world, window):
     with pytest.raises(InvalidArgument, match="invalid window="):
         await q.map(world.act, "a", window=window)
+
+
+def test_map_works_outside_of_a_run_and_with_eager_tasks():
+    async def main():
+        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))  # since Python 3.12
+        return await q.map(lambda item: asyncio.sleep(0, item), range(3), window=2)
+
+    assert asyncio.run(main()) == [0, 1, 2]

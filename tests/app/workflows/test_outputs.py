@@ -287,3 +287,16 @@ async def test_run_with_too_many_items_can_begin_again_with_fewer(world, monkeyp
     await world.rig.settle()
     assert (await run.status()).status == "completed"
     assert await kept_words(world, run) == words
+
+
+@scenario(Streaming)
+async def test_items_before_a_bug_are_stored_when_the_run_is_canceled(world):
+    async def script(self, input):
+        await self.words.emit("before")
+        raise KeyError
+
+    run = await world.start(script)
+    await world.rig.settle()
+    await run.cancel()
+    await run.resume()
+    assert await kept_words(world, run) == ["before"]

@@ -7,8 +7,8 @@ secrets and excluded fields stay on the server.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final, get_args
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar, get_args
 
 import msgspec
 import pydantic
@@ -20,7 +20,7 @@ from quorate.mapping import models
 
 __all__ = ["adapter_for", "is_open", "json_encoder", "shown_attributes"]
 
-_OPEN: Final = (Any, object, dict, list, tuple, Collection, Mapping, Sequence)
+_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset)
 _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cache(maxsize=1024)(pydantic.TypeAdapter)
 
 
@@ -39,7 +39,11 @@ def _has_pydantic_dataclass(annotation: Any) -> bool:
 
 def is_open(annotation: Any) -> bool:
     """Return whether a type has a place for any value. A model there reaches the router as a dict of all its data."""
-    return any(class_of(kind) in _OPEN and not get_args(kind) for kinds, _ in parts(annotation) for kind in kinds)
+    bare = (class_of(kind) for kinds, _ in parts(annotation) for kind in kinds if not get_args(kind))
+    return any(
+        cls in _OPEN or isinstance(cls, TypeVar) or getattr(cls, "__module__", "") in ("collections", "collections.abc")
+        for cls in bare
+    )
 
 
 def shown_attributes(attributes: Mapping[str, Any], types: Mapping[str, Any], codec: Codec) -> dict[str, Any]:

@@ -50,8 +50,10 @@ from quorate.app.workflows.stored import DEADLINE, StoredRun
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import (
     ConfigError,
+    Indeterminate,
     InvalidArgument,
     LimitExceeded,
+    NoQuorum,
     NoSuchRun,
     Overloaded,
     QuorateError,
@@ -319,7 +321,7 @@ class Runs(Component[str]):
         if record.ended is not None:
             try:
                 outcome = await self._stored.outcome()
-            except QuorateError as error:  # a large one has a row, and the store is away
+            except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:  # a large one is read from the store
                 raise Refused(Unreachable(str(error))) from None
             yield outcome
             if has_waited and not self._waiters and self._activation.streams == 1:

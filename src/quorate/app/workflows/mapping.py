@@ -41,14 +41,18 @@ async def map(
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     results: list[Any] = list(items)
     pending = enumerate(results)
+    gathering: Any = None  # an eager task starts before it exists
+
+    def is_interrupted() -> bool:
+        return gathering is not None and bool(gathering._cancel_requested)  # Python 3.10 lacks Task.cancelling()
 
     async def work() -> None:
         for index, item in pending:
-            was_canceled, was_interrupted = _is_run_canceled(), gathering._cancel_requested
+            was_canceled, was_interrupted = _is_run_canceled(), is_interrupted()
             try:
                 results[index] = await function(item)
             except Exception as error:
-                if return_exceptions and gathering._cancel_requested and not was_interrupted:
+                if return_exceptions and is_interrupted() and not was_interrupted:
                     raise asyncio.CancelledError from error  # the error of a clean-up must not replace the cancel
                 # The class says nothing: a canceled child raises Canceled too, and a clean-up may raise another error.
                 is_cancel = _is_run_canceled() and not was_canceled
@@ -57,7 +61,7 @@ async def map(
                 results[index] = error
 
     tasks = [asyncio.ensure_future(work()) for _ in range(min(window, len(results)))]
-    gathering: Any = asyncio.gather(*tasks)  # it remembers a cancel, which a task of Python 3.10 does not
+    gathering = asyncio.gather(*tasks)
     try:
         await gathering
     except asyncio.CancelledError:  # it has reached all tasks, and a second one would interrupt their clean-up
