@@ -12,8 +12,8 @@ import msgspec
 
 import quorate.app as q
 from quorate.app.core._core import digest_of_scalars, pack_step
+from quorate.app.core.records.runs import INPUT, JournalEntry, RunRecord
 from quorate.app.workflows.checking import offline_runtime
-from quorate.app.workflows.journal import INPUT, JournalEntry, RunRecord
 from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.replay import Replay
 

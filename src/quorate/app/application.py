@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, ParamSpec, TypeVar, final, overload
 
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.durations import Duration
+from quorate.app.core.records.runs import Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.health.metrics import CallStatistics, Source, add_to_registry
 from quorate.app.health.monitor import HealthMonitor
@@ -37,7 +38,7 @@ from quorate.app.running import Running, Target, WorkerOptions, check_labels
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.component import define_workflow, find_runs
-from quorate.app.workflows.journal import Status, WorkflowStatus
+from quorate.app.workflows.journal import WorkflowStatus
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import SLOTS_MAX

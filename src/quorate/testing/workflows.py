@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from quorate.app import Workflow
+from quorate.app.core.records.runs import INPUT, VERSION
 from quorate.app.workflows.checking import Checker, offline_runtime
-from quorate.app.workflows.journal import INPUT, VERSION, Journal
+from quorate.app.workflows.journal import Journal
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["replay"]

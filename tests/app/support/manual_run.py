@@ -6,9 +6,9 @@ import msgspec
 
 from app.support.apps.scripted_workflow_app import World
 from quorate.app.calling.reference import reference_class
+from quorate.app.core.records.runs import INPUT, Error, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
-from quorate.app.workflows.journal import INPUT, Error, JournalEntry, RunRecord
 from quorate.app.workflows.replay import Replay, runtime_for_runs
 
 START = 1000.0

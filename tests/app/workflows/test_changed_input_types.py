@@ -15,7 +15,7 @@ from app.support.fault_rig import PATIENCE, Gate, until
 from quorate import InvalidArgument
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Result
-from quorate.app.workflows.journal import JournalEntry, RunRecord
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.workflows.program import STORED_BYTES_MAX
 from quorate.testing import run_app
 

@@ -13,11 +13,11 @@ from app.support.workflow_faults.workload import MAIN, Plot
 from quorate import Indeterminate
 from quorate.app.cleanup import sweeps
 from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.placement import membership, plan
 from quorate.app.workflows.attempts import Attempt
 from quorate.app.workflows.driver import Driver
-from quorate.app.workflows.journal import RunRecord
 from quorate.app.workflows.open_steps import OpenSteps
 from quorate.app.workflows.program import Program
 

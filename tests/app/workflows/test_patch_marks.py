@@ -7,7 +7,7 @@ import pytest
 
 from app.support.event_loop import in_event_loop
 from app.support.manual_run import ManualRun
-from quorate.app.workflows.journal import PatchMark
+from quorate.app.core.records.runs import PatchMark
 
 
 def versions(script):

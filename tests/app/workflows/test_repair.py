@@ -58,7 +58,7 @@ async def test_steps_that_failed_together_or_were_canceled_get_fresh_attempts(wo
 
     if is_of_old_release:
         monkeypatch.setattr(
-            "quorate.app.workflows.journal.JournalEntry.set_position", lambda self, at: setattr(self, "position", at)
+            "quorate.app.core.records.runs.JournalEntry.set_position", lambda self, at: setattr(self, "position", at)
         )
     world.scripts["later"] = later
     run = await fail(world, script, broken=9)

@@ -13,11 +13,10 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, row_keys, until
 from quorate import Indeterminate, Unreachable
 from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.runs import RunRecord, is_erasure
 from quorate.app.health import status
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.state.runs import is_erasure
 from quorate.app.workflows import retention
-from quorate.app.workflows.journal import RunRecord
 
 __all__ = ["database", "store"]
 

@@ -14,11 +14,12 @@ import msgspec
 from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.indexes import Search, count_matches, find_matches
 from quorate.app.admin.requests import ParseSignal
+from quorate.app.core.records.runs import Status
 from quorate.app.limits.records import check_group
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.control import RunControl, RunReport, workflows_of
-from quorate.app.workflows.journal import Status, WorkflowStatus, describe_queue, to_datetime
+from quorate.app.workflows.journal import WorkflowStatus, describe_queue, to_datetime
 from quorate.errors import Indeterminate, InvalidArgument, NotHappened, QuorateError, Unsupported
 
 __all__ = [

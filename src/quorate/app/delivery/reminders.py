@@ -13,6 +13,7 @@ import msgspec
 
 from quorate.app.core._core import Changes
 from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.runs import NEXT_OWNER
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.poison import TRIAL, PoisonDetector, TrialMark, worker_lost
 from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
@@ -22,7 +23,6 @@ from quorate.app.model.retry import backoff
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
 from quorate.app.state.key import KeyState
-from quorate.app.state.runs import NEXT_OWNER
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.problems import describe_error

@@ -13,12 +13,13 @@ import math
 from collections.abc import Iterable
 from typing import Final, Protocol, TypeAlias, final
 
+from quorate.app.core.records.runs import ERASURE, is_for_next_owner
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
-from quorate.app.state.runs import ENDED_RUNS, ERASURE, is_for_next_owner
+from quorate.app.state.runs import ENDED_RUNS
 from quorate.app.state.store import Address, Entry
 
 __all__ = ["Scheduler", "retry_pause"]

@@ -15,11 +15,11 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.runs import is_for_next_owner
 from quorate.app.core.records.slots import Slot
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.clock import Clock
 from quorate.app.placement.table import Table
-from quorate.app.state.runs import is_for_next_owner
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Listed, Row, StateStore
 from quorate.app.transport.waiting import wait_for

@@ -11,12 +11,12 @@ from typing import Any, Final, Literal, TypeAlias, final, get_args, get_type_hin
 import msgspec
 
 from quorate.app.application import App
+from quorate.app.core.records.runs import Status
 from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Kind
 from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import Signal
-from quorate.app.workflows.journal import Status
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.program import Program
 from quorate.errors import ConfigError

@@ -29,8 +29,8 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
+from quorate.app.core.records.runs import ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
-from quorate.app.state.runs import ERASURE, erasure_name
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
 from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward

@@ -22,5 +22,5 @@
     places.py      the steps that wait for a limit;  failing.py: the share of failing steps and runs
     mapping.py     q.map
     logs.py        q.logger and q.is_replaying
-    program.py     the types, steps and signals of a workflow;  journal.py: the stored format
+    program.py     the types, steps and signals of a workflow;  journal.py: its status, options and errors
 """

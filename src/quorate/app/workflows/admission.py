@@ -12,8 +12,9 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
+from quorate.app.core.records.runs import Error
 from quorate.app.limits.limit import Limit
-from quorate.app.workflows.journal import Error, StartOptions
+from quorate.app.workflows.journal import StartOptions
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.stored import DEADLINE, START, StoredRun
 from quorate.errors import ConfigError

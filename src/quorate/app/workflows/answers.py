@@ -12,9 +12,9 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.core._core import Deadlines, divert_answer
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
 from quorate.app.runtime.incoming import Incoming
-from quorate.app.workflows.journal import JournalEntry
 
 __all__ = ["HOLD_SECONDS", "HeldAnswer"]
 

@@ -18,6 +18,7 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, BaseAttempt
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
@@ -31,7 +32,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.workflows.emitter import Emitter
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import AttemptFailure, Error, JournalEntry, shorten
+from quorate.app.workflows.journal import shorten
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Fault, different_arguments, is_workflow
 from quorate.app.workflows.stored import StoredRun

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.journal import Error, shorten
+from quorate.app.workflows.journal import shorten, store_error
 from quorate.app.workflows.loop import RunLoop, is_cancellation
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.steps import Fault
@@ -37,7 +37,7 @@ def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:
     """Return the fault for an exception that may not end a run. Of a group, it describes the first such member."""
     exceptions = program.extensions.exceptions
     while members := members_of(error):
-        error = next(member for member in members if Error.of(member, exceptions) is None)
+        error = next(member for member in members if store_error(member, exceptions) is None)
     line = program.line_in(reversed(list(traceback.walk_tb(error.__traceback__))))
     reason = f"{subject} raised {type(error).__name__}: {exceptions.text_of(error)}".removesuffix(": ")
     if type(error) is RuntimeError and _is_from_asyncio(error):
@@ -65,7 +65,9 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
     loop.failed.clear()
     for task in failed:
         error = task._exception
-        is_bug = error is not None and not is_cancellation(error) and not Error.of(error, program.extensions.exceptions)
+        is_bug = (
+            error is not None and not is_cancellation(error) and not store_error(error, program.extensions.exceptions)
+        )
         if is_bug or is_silent:
             task.exception()  # or asyncio would log it whenever a replay frees the task
         if error is not None and is_bug and not is_silent:

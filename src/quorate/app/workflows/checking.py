@@ -16,12 +16,13 @@ import msgspec
 
 from quorate.app.calling.reference import Reference, reference_class
 from quorate.app.core.records.head import Head, decode_head
+from quorate.app.core.records.runs import INPUT, VERSION, RunRecord
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.store import Address, Entry, Kind
-from quorate.app.workflows.journal import INPUT, VERSION, Journal, RunRecord
+from quorate.app.workflows.journal import Journal
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import JournalReader
 from quorate.app.workflows.replay import Fault, Replay, runtime_for_runs

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 import msgspec
 
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.records.runs import INPUT, SCHEMA, Error, JournalEntry, RunRecord, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import STEP
 from quorate.app.limits.limit import Limit
@@ -30,18 +31,7 @@ from quorate.app.workflows.answers import HeldAnswer
 from quorate.app.workflows.driver import Driver
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.handle import Signal, WorkflowHandle
-from quorate.app.workflows.journal import (
-    CHILD,
-    INPUT,
-    SCHEMA,
-    Error,
-    JournalEntry,
-    Parent,
-    RunRecord,
-    StartOptions,
-    Status,
-    WorkflowStatus,
-)
+from quorate.app.workflows.journal import CHILD, Parent, StartOptions, WorkflowStatus
 from quorate.app.workflows.output_log import OutputPage
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.program import POLICY, Program

@@ -10,22 +10,13 @@ from typing import Any, Final, Literal, NoReturn, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
 from quorate.app.workflows.component import JournalPage, Runs
-from quorate.app.workflows.journal import (
-    END,
-    INPUT,
-    Journal,
-    JournalEntry,
-    Kind,
-    Parent,
-    Status,
-    WorkflowStatus,
-    to_datetime,
-)
+from quorate.app.workflows.journal import Journal, Parent, WorkflowStatus, to_datetime
 from quorate.app.workflows.output_log import OutputPage
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import InvalidArgument, Unsupported

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from typing import Any, Final, final
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.limits.records import PREFIX, split_run
 from quorate.app.model.definition import Definition
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec
-from quorate.app.workflows.journal import RunRecord
 from quorate.errors import QuorateError
 
 __all__ = ["DeadlockFinder"]

@@ -26,6 +26,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.core._core import slot_of
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.health.status import Forecast, StuckGroup
 from quorate.app.placement.table import Table
@@ -36,7 +37,6 @@ from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.checking import BATCH_RUNS, Checker, read_head
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import RunRecord
 from quorate.errors import QuorateError, SessionLost
 
 __all__ = ["DeploymentCheck"]

@@ -10,7 +10,7 @@ from typing import Final, Protocol, final
 import msgspec
 
 from quorate.app.core._core import Deadlines
-from quorate.app.workflows.journal import JournalEntry
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.replay import Fault
 
 __all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]

@@ -37,12 +37,12 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
 from typing import Any, Final, Literal, Protocol, TypeAlias, final
 
 from quorate.app.core._core import Batch, Changes, end_turn, take_turn
+from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
-from quorate.app.state.runs import RUNNING, TIMER
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import INPUT, STEPS_MAX, JournalEntry
+from quorate.app.workflows.journal import STEPS_MAX
 from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import JournalReader

@@ -10,6 +10,7 @@ from typing import Final, Protocol, final
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS
 from quorate.app.core.records.failures import RecentCalls
+from quorate.app.core.records.runs import AttemptToken
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
@@ -23,7 +24,6 @@ from quorate.app.runtime.host import Host
 from quorate.app.workflows.deadlock import DeadlockFinder
 from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
 from quorate.app.workflows.failing import Failures
-from quorate.app.workflows.journal import AttemptToken
 from quorate.app.workflows.places import Parking
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import ReadingBudget

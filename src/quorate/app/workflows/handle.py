@@ -20,6 +20,7 @@ from quorate.app.calling.reference import Reference
 from quorate.app.core._core import new_message
 from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.records import check_group, check_priority
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
@@ -27,7 +28,7 @@ from quorate.app.model.methods import Method, read
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.answers import HOLD_SECONDS
-from quorate.app.workflows.journal import JournalEntry, StartOptions, WorkflowStatus
+from quorate.app.workflows.journal import StartOptions, WorkflowStatus, restore_error
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.program import Program, StepContext
 from quorate.app.workflows.replay import Replay, RunContext
@@ -247,7 +248,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began))
         if outcome.error is not None:
-            raise outcome.error.restore(self._program.extensions.exceptions)
+            raise restore_error(outcome.error, self._program.extensions.exceptions)
         return self._decode_result(outcome.value)
 
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
@@ -355,7 +356,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue
             if entry.error is not None:
-                raise entry.error.restore(self._program.extensions.exceptions)
+                raise restore_error(entry.error, self._program.extensions.exceptions)
             if entry.ended is not None:
                 return self._decode_result(entry.value)
             if time.monotonic() >= deadline:

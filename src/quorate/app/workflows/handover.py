@@ -13,10 +13,10 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.workflows.detached import Collect, Collected, Forget
 from quorate.app.workflows.engine import Engine
-from quorate.app.workflows.journal import JournalEntry
 from quorate.app.workflows.replay import Fault
 from quorate.errors import QuorateError
 

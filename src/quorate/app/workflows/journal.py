@@ -1,64 +1,31 @@
-"""The stored form of a run: a record, which is the value of its key, and entries in its head and in three maps. Pure.
-
-docs/internals/state.md describes the format. Times are in seconds since 1970.
-"""
+"""What callers, parents and operators exchange with a run, and the stored form of its errors. Pure."""
 
 from __future__ import annotations
 
 from datetime import datetime, timezone
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 import msgspec
 
-from quorate.app.state.runs import RunHead
+from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Status
 from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
 
 __all__ = [
-    "CHILD",
-    "END",
-    "INPUT",
-    "KEPT",
-    "SCHEMA",
-    "STEPS_MAX",
-    "VERSION",
-    "AttemptFailure",
-    "AttemptToken",
-    "Error",
-    "Journal",
-    "JournalEntry",
-    "Kind",
-    "Parent",
-    "PatchMark",
-    "Repair",
-    "RunRecord",
-    "StartOptions",
-    "Status",
-    "WorkflowStatus",
-    "describe_queue",
-    "shorten",
-    "to_datetime",
+    "CHILD", "KEPT", "STEPS_MAX", "Journal", "Parent", "StartOptions", "WorkflowStatus", "describe_queue",
+    "restore_error", "shorten", "store_error", "to_datetime",
 ]  # fmt: skip
 
-SCHEMA: Final = 1
-"""Of the record as the value of a key. Callers of every release can read it."""
-VERSION: Final = 2
-"""Of the journals of a finalized app. In version 1, each entry has a row, and a run has two reminders."""
 STEPS_MAX: Final = 10_000
 TEXT_MAX: Final = 2000
 
-INPUT: Final = "input"
-END: Final = "end"
 CHILD: Final = "child/"
 KEPT: Final = "kept/"
-"""Names in the journal besides those of steps. The last two are prefixes: for the outcomes that children have sent, and
-for the starts of children that a repair has forgotten."""
+"""Prefixes of names in the journal: for the outcomes that children have sent, and for the starts of children that a
+repair has forgotten."""
 
 _QUEUED: Final = ("admission to the limit", "its start at")
 """What a queued run waits for. The name of no step or wait begins like this."""
-
-Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
-Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 
 
 def shorten(text: str) -> str:
@@ -72,121 +39,34 @@ def to_datetime(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, timezone.utc)
 
 
-class Error(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An error that is raised in ``run`` or by ``result()``. ``type`` and ``text`` are those of the first exception."""
-
-    kind: Literal["declared", "StepFailed", "WaitTimeout", "Canceled"]
-    message: str
-    type: str = ""
-    text: str = ""
-    declared: bytes = b""
-    position: int = 0
-    """Of the outcome that a StepFailed comes from."""
-
-    @classmethod
-    def of(cls, error: BaseException, exceptions: Exceptions) -> Error | None:
-        """Return the stored form of an exception that may end a run, or None for a bug."""
-        if isinstance(error, StepFailed):
-            return cls("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
-        if isinstance(error, (WaitTimeout, Canceled)):
-            return cls("Canceled" if isinstance(error, Canceled) else "WaitTimeout", shorten(str(error)))
-        if declared := exceptions.encode(error):
-            name, text = type(error).__name__, shorten(exceptions.text_of(error))
-            return cls("declared", f"{name}: {text}", name, text, declared)
-        members = members_of(error)
-        errors = [one for member in members if (one := cls.of(member, exceptions)) is not None]
-        if not errors or len(errors) < len(members):
-            return None
-        earliest = min((one.position for one in errors if one.position), default=0)  # a repair begins there
-        return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
-
-    def restore(self, exceptions: Exceptions) -> Exception:
-        """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
-        if self.kind == "StepFailed":
-            failed = StepFailed(self.message, type=self.type, text=self.text)
-            failed._position = self.position
-            return failed
-        if self.kind != "declared":
-            return Canceled(self.message) if self.kind == "Canceled" else WaitTimeout(self.message)
-        failure = CallFailed(self.message, type=self.type, text=self.text)
-        failure._declared = self.declared
-        return exceptions.restore(failure) or failure
+def store_error(error: BaseException, exceptions: Exceptions) -> Error | None:
+    """Return the stored form of an exception that may end a run, or None for a bug."""
+    if isinstance(error, StepFailed):
+        return Error("StepFailed", shorten(str(error)), error.type, shorten(error.text), position=error._position)
+    if isinstance(error, (WaitTimeout, Canceled)):
+        return Error("Canceled" if isinstance(error, Canceled) else "WaitTimeout", shorten(str(error)))
+    if declared := exceptions.encode(error):
+        name, text = type(error).__name__, shorten(exceptions.text_of(error))
+        return Error("declared", f"{name}: {text}", name, text, declared)
+    members = members_of(error)
+    errors = [one for member in members if (one := store_error(member, exceptions)) is not None]
+    if not errors or len(errors) < len(members):
+        return None
+    earliest = min((one.position for one in errors if one.position), default=0)  # a repair begins there
+    return msgspec.structs.replace(errors[0], position=earliest) if errors[0].position else errors[0]
 
 
-class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt that has failed or was prevented."""
-
-    started: float
-    ended: float
-    text: str
-
-
-class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
-    """The worker that runs an attempt, its session, and the token under which it keeps the outcome."""
-
-    worker: str
-    session: int
-    token: str
-
-
-class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
-    """A step. It has an outcome, which is ``value`` or ``error``, if it has a ``position``."""
-
-    kind: Kind
-    name: str
-    started: float
-    """The start of its last attempt, or of the wait."""
-    line: str = ""
-    digest: bytes = b""
-    arguments: bytes = b""
-    """Stored only for display to operators; empty if the arguments are long."""
-    is_compensation: bool = False
-    position: int = 0
-    shares_commit: bool = False
-    """Whether this outcome was committed together with the previous one, which the code had therefore not seen."""
-    ended: float | None = None
-    value: bytes = b""
-    error: Error | None = None
-    attempts: int = 0
-    """The number of attempts, excluding prevented ones."""
-    prevented: int = 0
-    failures: tuple[AttemptFailure, ...] = ()
-    """The most recent failures."""
-    until: float | None = None
-    """The time of the next attempt, or the end of the wait."""
-    epoch: int = 0
-    is_alone: bool = False
-    level: int = 0
-    rounds: int = 0
-    cause: int = 0
-    """The mark of a trial; see ``TrialMark`` in ``delivery/poison.py``."""
-    shape: bytes = b""
-    """What it takes to compare the arguments after their types have changed; see :meth:`Program.difference`."""
-    generation: int = 0
-    """The ``generation`` of the run when the step got its id."""
-    runner: AttemptToken | None = None
-    """Where an attempt goes on that began under a former owner of the run."""
-    cancels_tasks: bool = False
-    """Whether a cancel reaches every task as ``Task.cancel()`` does. Otherwise it has the meaning of Quorate 0.3."""
-    resumed: float = 0.0
-    """When a repair has forgotten all that followed this outcome or input. The code goes on from that time."""
-
-    @property
-    def size(self) -> int:
-        """At least the number of its stored bytes."""
-        failures = sum(len(failure.text) for failure in self.failures) if self.failures else 0
-        error = 0 if self.error is None else len(self.error.declared) + 2 * len(self.error.message)
-        return len(self.value) + len(self.arguments) + len(self.shape) + failures + error + 500
-
-    def set_position(self, position: int) -> None:
-        """Make it the outcome at a position."""
-        self.position = position
-        if self.error is not None and self.error.kind == "StepFailed":
-            self.error = msgspec.structs.replace(self.error, position=position)
-
-    def summary(self) -> JournalEntry:
-        """Return what an operator sees of an open entry in a list of runs."""
-        return JournalEntry(self.kind, self.name, self.started, self.line, until=self.until)
+def restore_error(error: Error, exceptions: Exceptions) -> Exception:
+    """Return the exception. A declared one whose class this process does not know becomes CallFailed."""
+    if error.kind == "StepFailed":
+        failed = StepFailed(error.message, type=error.type, text=error.text)
+        failed._position = error.position
+        return failed
+    if error.kind != "declared":
+        return Canceled(error.message) if error.kind == "Canceled" else WaitTimeout(error.message)
+    failure = CallFailed(error.message, type=error.type, text=error.text)
+    failure._declared = error.declared
+    return exceptions.restore(failure) or failure
 
 
 class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -212,81 +92,6 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     step: str
     options: StartOptions | None = None
     """For the child that this step starts."""
-
-
-class PatchMark(msgspec.Struct, frozen=True, array_like=True):
-    """After how many outcomes ``patched()`` was first true, and the key of the first step behind it, if one began."""
-
-    position: int
-    step: str = ""
-
-
-class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A ``resume()``. ``status`` is the one that the run had, and ``from_step`` is None unless it was given."""
-
-    at: float
-    status: Status
-    from_step: int | None = None
-    position: int = 0
-    """The first position whose outcome it has forgotten, or the one that was next."""
-
-
-class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
-    """The state of a run. Its size does not depend on the number of steps, and a step alone does not write it."""
-
-    version: int
-    status: Status
-    started: float
-    digest: bytes
-    """The digest of the first input."""
-    epoch: int
-    """The epoch of the owner that last ran it."""
-    headers: dict[str, str] | None = None
-    steps: int = 0
-    passed: int = -1
-    """The number of outcomes that the run had certainly acted on when it last waited."""
-    patches: tuple[str, ...] = ()
-    known_patches: tuple[str, ...] = ()
-    """The names for which ``patched()`` was true, and those in all code that has run this incarnation."""
-    cancel: Literal["", "requested", "raised"] = ""
-    signals: dict[str, tuple[int, int]] = msgspec.field(default_factory=dict)
-    """For each name with unread signals, the number of the first and of the one after the last."""
-    parents: int = 0
-    timer: float | None = None
-    waits: tuple[JournalEntry, ...] = ()
-    """For operators: the first things that a waiting run waits for."""
-    reason: str = ""
-    line: str = ""
-    stuck_at: float | None = None
-    """When the run became stuck. Only ``status`` says whether it is still stuck."""
-    shape: bytes = b""
-    """What it takes to compare the first input after its type has changed."""
-    patch_marks: dict[str, PatchMark] = msgspec.field(default_factory=dict)
-    app_version: str = ""
-    """The ``App(version=)`` of the code that last let the run wait."""
-    has_ignored_cancel: bool = False
-    """Whether an earlier incarnation has restarted after a cancel."""
-    generation: int = 0
-    """How many repairs have given steps new ids."""
-    repairs: tuple[Repair, ...] = ()
-    """The most recent repairs."""
-    is_repairing: bool = False
-    """Whether the journal still has to be changed for the last repair."""
-    group: str = ""
-    priority: int = 0
-    deadline: float | None = None
-    begins: float | None = None
-    """The end of ``after=``."""
-    is_queued: bool = False
-    """Whether the run waits for that time or for its limit. ``status`` is "running", which all callers can read."""
-    limit: str = ""
-    token: str = ""
-    queued_at: float = 0.0
-    """The limit in which the run has or awaits a place, the token of that request, and its time."""
-    admitted: float = 0.0
-    """When a run that was queued has begun. Its code sees that time first."""
-    has_results: bool = False
-    """Whether a call has left its result in a row, which the erasure has to hide."""
 
 
 class Journal(msgspec.Struct, frozen=True):

@@ -16,11 +16,12 @@ from typing import Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.desk import Ticket
 from quorate.app.model.clock import Clock
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.handover import RemoteAttempt
-from quorate.app.workflows.journal import KEPT, JournalEntry
+from quorate.app.workflows.journal import KEPT
 from quorate.app.workflows.places import Places
 from quorate.app.workflows.replay import Replay, Step, is_workflow
 from quorate.errors import QuorateError

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final, final
 
-from quorate.app.workflows.journal import JournalEntry, PatchMark, RunRecord
+from quorate.app.core.records.runs import JournalEntry, PatchMark, RunRecord
 from quorate.app.workflows.loop import RunLoop, creator_of
 from quorate.app.workflows.steps import WAITS, Step
 from quorate.app.workflows.timers import TIMER

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Container, Iterator
 from typing import Final, TypeAlias, final
 
+from quorate.app.core.records.runs import RUNNING, TIMER, JournalEntry, RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.reminders import LIMIT_SECONDS
@@ -21,8 +22,6 @@ from quorate.app.model.clock import Alarm
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import InternalCall
 from quorate.app.runtime.slot import OwnedSlot
-from quorate.app.state.runs import RUNNING, TIMER
-from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.app.workflows.program import StepPolicy
 from quorate.app.workflows.steps import Step
 from quorate.errors import QuorateError

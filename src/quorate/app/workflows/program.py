@@ -17,6 +17,7 @@ import msgspec
 
 from quorate.app.core._core import STORED_BYTES_MAX
 from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import Extensions
@@ -25,7 +26,6 @@ from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
-from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.errors import InvalidArgument
 from quorate.mapping import models
 

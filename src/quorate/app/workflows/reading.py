@@ -8,9 +8,9 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core.records.head import Head
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows import short_journal
-from quorate.app.workflows.journal import JournalEntry, RunRecord
 
 __all__ = ["JOURNAL", "JournalReader", "ReadingBudget", "has_rows"]
 

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.app.workflows.journal import END, INPUT, KEPT, JournalEntry, shorten
+from quorate.app.core.records.runs import END, INPUT, JournalEntry
+from quorate.app.workflows.journal import KEPT, shorten
 from quorate.app.workflows.replay import Replay
 from quorate.app.workflows.stored import StoredRun
 from quorate.errors import InvalidArgument

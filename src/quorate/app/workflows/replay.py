@@ -27,13 +27,14 @@ import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
+from quorate.app.core.records.runs import Error, JournalEntry, Kind, RunRecord
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.bugs import CanceledBug, describe_bug, report_unawaited, waiting_line
 from quorate.app.workflows.cancellation import Cancellation, cancel_awaits
-from quorate.app.workflows.journal import STEPS_MAX, Error, JournalEntry, Kind, Parent, RunRecord, StartOptions, shorten
+from quorate.app.workflows.journal import STEPS_MAX, Parent, StartOptions, restore_error, shorten, store_error
 from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.program import POLICY, Program
@@ -297,7 +298,7 @@ class Replay(BaseReplay):
         if entry.error is None:
             self._set_result(step, entry.value)
             return
-        error = entry.error.restore(self.program.extensions.exceptions)
+        error = restore_error(entry.error, self.program.extensions.exceptions)
         if type(error) is CallFailed:
             self.refuse(f"{step.name} raised {error.type}, which is not declared: add it with @app.error", step.line)
         elif step.kind == "child" and entry.until is not None:
@@ -399,7 +400,7 @@ class Replay(BaseReplay):
             error = raised
             if self._cancellation is not None and self._restart is None:
                 error = self._cancellation.convert(raised)
-            ending = Ending(error=Error.of(error, program.extensions.exceptions))
+            ending = Ending(error=store_error(error, program.extensions.exceptions))
             if ending.error is None and self._restart is None:
                 if self.fault is None:
                     self.fault = self._bug = describe_bug(program, raised, "run()")

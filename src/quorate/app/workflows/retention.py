@@ -20,12 +20,13 @@ from quorate.app.core._core import Batch, Changes
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
 from quorate.app.core.records.rows import BUNDLE
+from quorate.app.core.records.runs import erasure_name, is_erasure
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.work import Done, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
-from quorate.app.state.runs import ENDED_RUNS, erasure_name, is_erasure
+from quorate.app.state.runs import ENDED_RUNS
 from quorate.app.state.store import Address, Due, Entry
 from quorate.errors import Moved, QuorateError
 

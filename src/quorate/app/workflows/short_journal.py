@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.app.core._core import digest_of_scalars
-from quorate.app.workflows.journal import END, INPUT, JournalEntry, RunRecord
+from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 
 __all__ = ["BYTES_MAX", "ENTRY_BYTES_MAX", "pack", "unpack"]
 

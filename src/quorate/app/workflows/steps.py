@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from quorate.app.calling.reference import Reference
 from quorate.app.core._core import Step
 from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.runs import Error, JournalEntry
 from quorate.app.core.records.slots import place_of
 from quorate.app.model.methods import Method
-from quorate.app.workflows.journal import Error, JournalEntry
 from quorate.app.workflows.program import Program
 
 __all__ = [

@@ -10,14 +10,27 @@ import msgspec
 
 from quorate.app.core._core import BaseIncomingMessage, Batch, Changes, TooLarge, pack_step
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.runs import (
+    END,
+    INPUT,
+    NEXT_OWNER,
+    RUNNING,
+    SCHEMA,
+    TIMER,
+    VERSION,
+    Error,
+    JournalEntry,
+    Repair,
+    RunRecord,
+    erasure_name,
+)
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import current
-from quorate.app.state.runs import NEXT_OWNER, RUNNING, TIMER, erasure_name
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
 from quorate.app.workflows import short_journal
-from quorate.app.workflows.journal import END, INPUT, SCHEMA, VERSION, Error, JournalEntry, Parent, Repair, RunRecord
+from quorate.app.workflows.journal import Parent
 from quorate.app.workflows.output_log import OutputLog
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import JOURNAL, JournalReader, ReadingBudget, has_rows

@@ -11,7 +11,8 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.workflows.journal import CHILD, Error, JournalEntry
+from quorate.app.core.records.runs import Error, JournalEntry
+from quorate.app.workflows.journal import CHILD
 from quorate.app.workflows.replay import Replay, Step
 from quorate.app.workflows.stored import StoredRun
 

@@ -20,8 +20,8 @@ from app.support.fault_rig import PATIENCE, end_session
 from app.support.workflow_faults.workload import HOUR, MAIN, RETENTION, WorkflowChecker, declare
 from quorate import Indeterminate, InvalidArgument, NoQuorum, QuorateError
 from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.workflows import short_journal
-from quorate.app.workflows.journal import JournalEntry, RunRecord
 from quorate.testing import run_app
 
 EFFECT_SECONDS = 0.02
