@@ -20,16 +20,20 @@ SUBCLASSES = {
     "BaseClusterStore": "stores.cluster:ClusterStore",
     "BaseConnection": "transport.connection:Connection",
     "BaseDefinition": "model.definition:Definition",
+    "BaseDriver": "workflows.driver:Driver",
     "BaseEndpoint": "runtime.endpoint:RemoteEndpoint",
+    "BaseEngine": "workflows.engine:Engine",
     "BaseHost": "runtime.host:Host",
     "BaseIncomingMessage": "delivery.inbox:IncomingMessage",
     "BaseInvocation": "runtime.incoming:Incoming",
     "BaseKeyState": "state.key:KeyState",
     "BaseMethod": "model.methods:Method",
+    "BaseOpenSteps": "workflows.open_steps:OpenSteps",
     "BasePeer": "transport.peers:Peer",
     "BaseReplay": "workflows.replay:Replay",
     "BaseRunLoop": "workflows.loop:RunLoop",
     "BaseStateView": "state.view:StateView",
+    "BaseStoredRun": "workflows.stored:StoredRun",
 }
 
 NOT_CODE = re.compile(r'""".*?"""|# [^\n]*', re.DOTALL)

@@ -55,7 +55,7 @@ class ManualRun:
         self.record = msgspec.structs.replace(self.record, passed=len(self.entries) - 1)
 
     def _store_patches(self):
-        if self.replay.has_new_patches and self.replay.fault is None:
+        if self.replay.has_new_patches() and self.replay.fault is None:
             self.record = msgspec.structs.replace(self.record, **self.replay.take_patches())
 
     @property

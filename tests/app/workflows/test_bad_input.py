@@ -18,7 +18,7 @@ from app.support.paths import APPS
 from cli.running import Command
 from quorate import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Overloaded, QuorateError, Unreachable
 from quorate.app.health import checks
-from quorate.app.workflows import loop, replay, stored
+from quorate.app.workflows import replay, stored
 from quorate.testing import run_app
 
 LARGE = bytes(5 << 20)
@@ -110,7 +110,7 @@ async def test_too_many_steps_leave_the_run_stuck(world, monkeypatch):
             with contextlib.suppress(Exception):
                 await self.do("a")  # here
 
-    monkeypatch.setattr(replay, "STEPS_MAX", 20)
+    monkeypatch.setattr(replay.Replay, "steps_max", 20)
     await world.assert_stuck(await world.start(script), "at most 20 steps: call self.restart()")
     assert len(world.log) == 20
 
@@ -189,7 +189,7 @@ async def test_plain_calls_work_inside_a_step_and_not_in_run(world):
 
 @in_world
 async def test_foreign_awaits_are_refused_with_advice(world, monkeypatch):
-    monkeypatch.setattr(loop, "CALLBACKS_MAX", 1000)
+    monkeypatch.setattr("quorate.app.core._core.CALLBACKS_MAX", 1000)
     foreign = asyncio.get_running_loop().create_future()
 
     async def uses_thread(self, input):

@@ -263,10 +263,10 @@ async def restarts(self):
 @in_event_loop
 async def test_canceled_bug_ends_the_same_way_after_any_fix(later, outcomes):
     with ManualRun(checkout(bug)) as run:
-        assert not run.replay.can_cancel_bug
+        assert not run.replay.can_cancel_bug()
         run.finish("charge")
         run.reload()
-        assert (run.outcome, run.replay.can_cancel_bug) == ("stuck", True)
+        assert (run.outcome, run.replay.can_cancel_bug()) == ("stuck", True)
         run.cancel()
         assert (run.outcome, run.open, len(run.replay.steps)) == ("running", {}, 1)
         for _ in range(outcomes):
@@ -300,7 +300,7 @@ async def test_bug_before_the_end_of_the_journal_cannot_be_canceled(later):
         if later == "slow":  # it was open at the bug, but the former code has acted on its outcome
             run.rest()
         run.reload(checkout(bug))
-        assert (run.outcome, run.replay.can_cancel_bug) == ("stuck", False)
+        assert (run.outcome, run.replay.can_cancel_bug()) == ("stuck", False)
 
 
 @in_event_loop

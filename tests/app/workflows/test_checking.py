@@ -154,7 +154,7 @@ async def test_rig_settles_and_replays_nothing_more_for_an_app_with_a_version():
 @pytest.mark.parametrize("ends", [False, True])
 @in_event_loop
 async def test_run_that_changes_while_it_is_read_is_not_reported(ends, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.short_journal.BYTES_MAX", 0)
+    monkeypatch.setattr("quorate.app.core._core.SHORT_JOURNAL_BYTES_MAX", 0)
     async with quorate.aio.local() as client, (build := Build("", slots=1)).run(client) as worker:
         await build.start("a")
         await build.at("a").signal(build.Visit.called, True)

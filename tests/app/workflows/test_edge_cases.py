@@ -108,7 +108,7 @@ async def test_run_that_knows_a_patch_keeps_it_between_two_outcomes_of_one_commi
         return answers[-1]
 
     async def hold_patch(self, *arguments):
-        if self.replay.has_new_patches and not held:
+        if self.replay.has_new_patches() and not held:
             held.append(self)
             await asyncio.Event().wait()
         await transact(self, *arguments)

@@ -109,7 +109,7 @@ def test_promises_hold_with_every_fault_at_every_await(seed):
 
 def see_before_commit(driver):
     driver._storing = driver._add_attempt(changes := driver._stored.state.edit())
-    driver._stored.submit(changes)
+    driver._stored.state._submit(changes)
     return driver._follow_stored()
 
 

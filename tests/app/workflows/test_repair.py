@@ -210,7 +210,7 @@ async def test_repair_of_a_long_journal_goes_on_after_a_crash(world, commits, mo
 
     is_mended, rewrites, real_rewrite = False, [], repair._rewrite
     monkeypatch.setattr(repair, "_rewrite", rewrite)
-    monkeypatch.setattr("quorate.app.workflows.stored.OTHER_ENTRIES", world.rig.running.store.entries_max - 40)
+    monkeypatch.setattr("quorate.app.core._core.OTHER_ENTRIES", world.rig.running.store.entries_max - 40)
     run = await world.run(script)
     for number in range(20):
         await run.signal(world.Flow.go, number)
@@ -291,7 +291,7 @@ async def test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_ru
     results = {2: "repaired"}
     run = await world.run(script)
     await world.assert_stuck(run, "KeyError")
-    monkeypatch.setitem(driver._ACTIONS, "resuming", commit_later)
+    monkeypatch.setattr(driver.Driver, "_resume", commit_later)
     await world.rig.kill(world.rig.running)
     starting = asyncio.ensure_future(world.rig.start_worker())
     await world.gates["commit"].reached()

@@ -11,8 +11,9 @@ from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, count
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from quorate import CallFailed, InvalidArgument, RequestTimeout
+from quorate.app.core import _core
 from quorate.app.core.records.wire import Call
-from quorate.app.workflows import answers, reading, retention, short_journal
+from quorate.app.workflows import answers, reading, retention
 from quorate.testing import replay
 
 pytestmark = pytest.mark.portable
@@ -185,7 +186,7 @@ async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes():
     assert sum(len(row.key) + len(row.value) for row in rows) <= 600
 
 
-@pytest.mark.parametrize("bytes_max", [0, 150, short_journal.BYTES_MAX])
+@pytest.mark.parametrize("bytes_max", [0, 150, _core.SHORT_JOURNAL_BYTES_MAX])
 @in_world(replay=True)
 async def test_journal_reads_the_same_from_the_head_and_from_rows(world, bytes_max, monkeypatch):
     async def script(self, input):
@@ -196,7 +197,7 @@ async def test_journal_reads_the_same_from_the_head_and_from_rows(world, bytes_m
         await self.sleep(60)
         return await self.do("flaky")
 
-    monkeypatch.setattr(short_journal, "BYTES_MAX", bytes_max)
+    monkeypatch.setattr(_core, "SHORT_JOURNAL_BYTES_MAX", bytes_max)
     world.failures["flaky"] = 1
     run = await world.run(script, input={"order": 17})
     await world.rig.clock.advance(120)

@@ -293,7 +293,7 @@ async def test_app_without_workflows_has_no_engine():
 
 @in_world(workers=2)
 async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.short_journal.BYTES_MAX", 0)
+    monkeypatch.setattr("quorate.app.core._core.SHORT_JOURNAL_BYTES_MAX", 0)
     runs = [await world.start(lambda self, input: self.do("gate"), f"run {number}") for number in range(120)]
     await world.gates["gate"].reached(120)
     dying, heir = world.rig.workers

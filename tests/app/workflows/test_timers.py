@@ -126,7 +126,7 @@ async def test_only_timers_that_fire_count_as_steps(monkeypatch):
         while True:
             await asyncio.sleep(1)
 
-    monkeypatch.setattr(replay, "STEPS_MAX", 4)
+    monkeypatch.setattr(replay.Replay, "steps_max", 4)
     with ManualRun(script) as run:
         assert (run.finish_all(), len(run.replay.waits)) == (["a"] * 3, 1)
         run.fire()

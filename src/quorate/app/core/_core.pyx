@@ -19,12 +19,15 @@
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster
 
-A step of a workflow meets these::
+The usual run of a workflow meets these::
 
-    runs/loop            the code of the run has an event loop of its own
-    runs/replay          it calls a step, and later gets the outcome
-    runs/attempts        the first attempt starts as a call does; runs/turns starts the others
-    runs/journal         its outcome joins the head
+    runs/stored          its start joins the transaction of a call
+    runs/driver          each commit advances it, through runs/engine
+    runs/loop            its code has an event loop of its own
+    runs/replay          the code calls a step, and later gets the outcome
+    runs/open_steps      the step is due
+    runs/attempts        its first attempt starts as a call does; runs/turns starts the others
+    runs/journal         the outcome joins the head
 
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
@@ -39,7 +42,7 @@ cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.contextvars cimport (
-    PyContext_Copy, PyContext_CopyCurrent, PyContext_Enter, PyContext_Exit, PyContextVar_Set, get_value,
+    PyContext_Copy, PyContext_CopyCurrent, PyContext_Enter, PyContext_Exit, PyContext_New, PyContextVar_Set, get_value,
 )
 from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.object cimport PyObject, PyObject_Call, PyTypeObject
@@ -57,6 +60,7 @@ from quorate._csrc cimport xxh3_64
 
 import asyncio
 import contextvars
+import decimal
 import hashlib
 import itertools
 import os
@@ -76,6 +80,8 @@ from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD
+from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, VERSION, erasure_name
+from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
 from quorate.errors import (
@@ -88,6 +94,7 @@ from quorate.store import commands
 cdef object RAW = msgspec.Raw
 cdef object FUTURE = asyncio.Future
 cdef object HEADERS = current_headers
+cdef str INPUT_NAME = INPUT, END_NAME = END
 cdef Py_ssize_t PAIR_SIZE = PAIR_BYTES
 
 
@@ -117,8 +124,13 @@ include "worker/tasks.pxi"
 include "worker/turns.pxi"
 include "worker/dispatching.pxi"
 include "collector.pxi"
+include "runs/records.pxi"
 include "runs/turns.pxi"
 include "runs/loop.pxi"
 include "runs/replay.pxi"
-include "runs/attempts.pxi"
 include "runs/journal.pxi"
+include "runs/stored.pxi"
+include "runs/engine.pxi"
+include "runs/attempts.pxi"
+include "runs/open_steps.pxi"
+include "runs/driver.pxi"

@@ -79,8 +79,8 @@ cdef extern from *:
         cdef object error "slots[MESSAGE[9]]", is_overtaken "slots[MESSAGE[10]]", signature "slots[MESSAGE[11]]"
 
 
-cdef find_slots(object cls, uint8_t *positions):
-    for index, name in enumerate(cls.__struct_fields__[:32]):
+cdef find_slots(object cls, uint8_t *positions, tuple names=()):
+    for index, name in enumerate(names or cls.__struct_fields__[:32]):
         member = getattr(cls, name)
         if type(member) is not types.MemberDescriptorType:
             raise ImportError(f"msgspec {msgspec.__version__} does not keep fields in slots: install an earlier version")

@@ -11,14 +11,14 @@ import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, BaseAttempt
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import AttemptFailure, Error, JournalEntry
+from quorate.app.core.records.runs import AttemptFailure, Error
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
@@ -52,14 +52,16 @@ def _id_within_run(key: str, generation: int) -> str:
     return (fingerprint(key, generation) if generation else fingerprint(key))[:16]
 
 
-class Site(NamedTuple):
-    """What the attempts of a loaded run share. ``on_end`` gets an attempt's fault, or an error of the run's store."""
+class Site(Protocol):
+    """What the attempts of a loaded run share. ``core/runs/engine.pxi`` implements it."""
 
     engine: Engine
     program: Program
     activation: Activation
     stored: StoredRun
-    on_end: Callable[[Fault | None, QuorateError | None], None]
+
+    def on_end(self, fault: Fault | None, error: QuorateError | None) -> None:
+        """Wake the driver, with the fault of an attempt or an error of the run's store if there is one."""
 
 
 @final
@@ -68,12 +70,10 @@ class Attempt(BaseAttempt):
 
     __slots__ = ()
 
-    entry: JournalEntry
     fault: Fault | None
     tickets: Sequence[Ticket]
     _site: Site
     _trial: Trial | None
-    _entry_class = JournalEntry
     _context_class = StepContext
     _id_within_run = staticmethod(_id_within_run)
 

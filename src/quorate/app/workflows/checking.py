@@ -101,7 +101,7 @@ class Checker:
             for number, _ in enumerate(run.replay(journal.entries[INPUT], journal.entries, seen=sys.maxsize)):
                 if number:
                     await asyncio.sleep(0)
-            is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug
+            is_canceled = journal.record.cancel == "requested" and run.can_cancel_bug()
         finally:
             unloading = run.unload()
             self.replaying = None

@@ -111,7 +111,8 @@ class Runs(Component[str]):
         if not self._is_loaded:
             stored = StoredRun(self._activation.state, self.__quorate_program__, self.engine.clock)
             try:
-                await stored.load()
+                if not stored.is_absent():
+                    await stored.load()
             except QuorateError as error:
                 raise Refused(error) from None
             if not self._is_loaded:  # a stream runs concurrently with calls
@@ -163,12 +164,12 @@ class Runs(Component[str]):
         await state.wait_until_durable()
 
     def _create_driver(self, *, was_waiting: bool = False) -> Driver:
-        site = (self.engine, self.__quorate_program__, self._activation, self._stored)
         record = self._stored.record  # a parked run has waits, and no attempt has begun since they were stored
-        return Driver(*site, self, was_waiting=was_waiting or record.is_waiting or record.waits != ())
+        was_waiting = was_waiting or record.is_waiting or record.waits != ()
+        return Driver(self.engine, self._activation, self._stored, self, was_waiting)
 
     def on_driver_stop(self, driver: Driver | None) -> None:
-        """See :class:`Owner`."""
+        """Note that a driver writes nothing more, so that another may take its place. This may be repeated."""
         if self._driver is not driver:
             return
         self._driver = None
@@ -179,9 +180,9 @@ class Runs(Component[str]):
                 waiter.set_result(None)
 
     def on_driver_gone(self) -> None:
-        """See :class:`Owner`. A run whose outcome has reached its caller is rarely read again."""
+        """Answer after the driver's last commit. A run whose outcome has reached its caller is rarely read again."""
         if answers := self._answers:
-            has_ended = self._stored.record.ended is not None and self._stored.is_durable
+            has_ended = self._stored.record.ended is not None and self._stored.is_durable()
             outcome = self._stored.last_entry if has_ended else None
             self._answers = None
             for answer in answers:

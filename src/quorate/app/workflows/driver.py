@@ -34,13 +34,12 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from typing import Any, Final, Literal, Protocol, TypeAlias, final
+from typing import Any, Final, Literal, TypeAlias, final
 
-from quorate.app.core._core import Batch, Changes, end_turn, take_turn
+from quorate.app.core._core import BaseDriver
 from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
-from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
-from quorate.app.workflows.attempts import Attempt, Site
+from quorate.app.workflows.attempts import Attempt
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.journal import STEPS_MAX
 from quorate.app.workflows.open_steps import AnyAttempt, OpenSteps
@@ -74,57 +73,30 @@ _LONG_JOURNAL: Final = (
 _log = logging.getLogger("quorate.app")
 
 
-class Owner(Protocol):
-    """The methods of :class:`Runs` that its driver calls."""
-
-    def on_driver_stop(self, driver: Driver) -> None:
-        """The driver writes nothing more. This may be repeated."""
-
-    def on_driver_gone(self) -> None:
-        """Its last commit has ended, and it no longer keeps the key active."""
-
-
 @final
-class Driver:
-    """One run while it is in memory. ``owner`` is told when another driver may take its place."""
+class Driver(BaseDriver):
+    """One run while it is in memory. ``core/runs/driver.pxi`` has the machine, and the actions of the usual run."""
 
+    __slots__ = ()
+
+    state: State
     replay: Replay
-    _waits: Waits
+    _engine: Engine
+    _program: Program
+    _activation: Activation
+    _stored: StoredRun
     _steps: OpenSteps
-    """These three exist while ``is_loaded``, and the steps also afterwards."""
+    _known_waits: Waits | None
+    _steps_class = OpenSteps
+    _replay_class = Replay
 
-    def __init__(
-        self, engine: Engine, program: Program, activation: Activation, stored: StoredRun, owner: Owner,
-        *, was_waiting: bool,
-    ) -> None:  # fmt: skip
-        self.state: State = "loading"
-        self.is_loaded = False
-        self._engine = engine
-        self._program = program
-        self._activation = activation
-        self._stored = stored
-        self._owner = owner
-        self._was_waiting = was_waiting
-        """Whether the run has rested since its last attempt began, so that none can have killed a worker."""
-        self._position = self._loaded_at = 0
-        self._is_asleep = False
-        self._alarm: Alarm | None = None
-        self._next: Callable[[Driver], Work] | None = None
-        """The action that comes before that of the state."""
-        self._input: JournalEntry | None = None
-        self._storing: AnyAttempt | None = None
-        self._gone: asyncio.Future[None] | None = None
-        self._failure: BaseException | None = None
-        self._is_parked = False
-        self._steps = self._create_steps()
+    @property
+    def _waits(self) -> Waits:
+        if self._known_waits is None:
+            self._known_waits = Waits(self.replay, self._stored)
+        return self._known_waits
 
     # For the component
-
-    def start(self, input: JournalEntry | None = None) -> None:
-        """Drive the run in the background, from ``input`` if the run is new, and otherwise from its journal."""
-        self._engine.busy[self] = None
-        self._hold, self._input = self._activation.hold(self), input
-        self._engine.schedule(self)
 
     def poke(self) -> None:
         """Look for signals, outcomes of children, a cancel and due timers, once the running call has committed."""
@@ -140,26 +112,6 @@ class Driver:
         """Note the stored outcome of a child. ``step`` is the one that has asked for it."""
         if self.is_loaded:
             self._waits.add_child(step, outcome)
-
-    def end(self) -> None:
-        """Stop, because the running transaction ends the run."""
-        if (outcome := self._stored.last_entry) is not None:  # otherwise an operator ends it
-            (failures := self._engine.run_failures[self._program]).total += 1
-            if (
-                outcome.error is not None
-                and outcome.error.kind != "declared"
-                and self._stored.record.status == "failed"
-            ):
-                failures.add(outcome.error.message, outcome.started)
-        self._steps.forget_remote()
-        self.stop()
-        self._owner.on_driver_stop(self)
-
-    def stop(self) -> None:
-        """Interrupt all attempts, and write nothing more."""
-        self.state = "stopped"
-        self._steps.stop()
-        self._wake()
 
     def open_entries(self) -> Iterator[tuple[str, JournalEntry]]:
         """Yield the attempts and the waits that are under way."""
@@ -211,28 +163,6 @@ class Driver:
 
     # The machine
 
-    def _enter(self, state: State) -> None:
-        """Change the state. It may have become "settling" or "stopped" during any await, and there is no way back."""
-        if self.state not in ("settling", "stopped"):
-            self.state = state
-
-    def advance(self) -> None:
-        """Take actions until one has to wait. No task may be running."""
-        if self._program.extensions.injectors:
-            self._program.extensions.resume(self._stored.record.headers)
-        try:
-            if self._activation.ending is not None and self.state not in ("settling", "stopped"):
-                self.close()  # the activation calls this only in a later pass of the event loop
-            while (action := self._next or _ACTIONS.get(self.state)) is not None:
-                self._next = None
-                if (work := action(self)) is not None:
-                    if not isinstance(work, str):
-                        self._engine.environment.tasks.start(self._do(work))
-                    return
-        except Exception as error:
-            self._fail(error)
-        self._leave()
-
     async def _do(self, work: Coroutine[Any, Any, None]) -> None:
         self._program.extensions.resume(self._stored.record.headers)
         try:
@@ -251,98 +181,34 @@ class Driver:
         self._failure, self._next = error, None
         self.stop()
 
-    def _wait_for(self, batch: Batch, then: Callable[[Driver], Work] | None = None) -> Work:
-        self._next = then
-        batch.callbacks.append(self._on_commit)
-        return "wait"
-
-    def _on_commit(self, error: QuorateError | None) -> None:
+    def _on_attempt_failure(self, fault: Fault | None, error: QuorateError | None) -> None:
         if error is not None:
-            self._fail(error)
-        self._engine.schedule(self)
+            self._failure = error
+            self.stop()
+        elif fault is not None and self.is_loaded:
+            self.replay.refuse(fault.reason, fault.line)
 
-    def _sleep(self, seconds: float = math.inf) -> Work:
-        self._is_asleep = True
-        if seconds < math.inf:
-            self._alarm = self._engine.clock.call_later(min(seconds, 86_400.0), self._wake)
-        return "wait"
-
-    def _wake(self) -> None:
-        if self._is_asleep:
-            self._is_asleep = False
-            if self._alarm is not None:
-                self._alarm.cancel()
-                self._alarm = None
-            self._engine.busy[self] = None
-            self._engine.schedule(self)
+    def _count_failure(self, outcome: JournalEntry) -> None:
+        if outcome.error is not None and outcome.error.kind != "declared" and self._stored.record.status == "failed":
+            self._engine.run_failures[self._program].add(outcome.error.message, outcome.started)
 
     # Actions
 
-    def _load(self) -> Work:
-        if self._input is None:
-            return self._repair() if self._stored.record.is_repairing else self._in_turn(self.load)
-        if (state := self._stored.state).pending is not None:
-            return self._wait_for(state.pending)
-        if not self._stored.is_durable:
-            return state.wait_until_durable()
-        input, self._input = self._input, None
-        self._begin(input)
-        return None
+    def _load_journal(self) -> Work:
+        return self._repair() if self._stored.record.is_repairing else self._in_turn(self.load)
 
     def _resume(self) -> Work:
         outputs = self._stored.outputs
         return (None if outputs is None else outputs.take(self.replay)) or self._commit()
 
-    def _run(self) -> Work:
-        replay, steps, clock = self.replay, self._steps, self._engine.clock
-        if self._stored.outputs is not None and (storing := self._stored.outputs.take(replay)) is not None:
-            return storing
-        if self._engine.replays_always and self._may_reload():
-            self.state = "loading"
-            return None
-        if replay.fault or replay.ending or replay.has_new_patches or self._is_cancel_due():
-            return self._commit()
-        steps.launch(replay, clock)
-        if replay.fault or self.state != "running":  # an attempt has ended at once, and badly
-            return None
-        finished, has_waits = steps.finished, replay.waits or replay.new_waits
-        if (has_waits and self._waits.has_event(clock.now())) or not steps.has_work:
-            return self._commit()
-        if len(finished) == 1 and finished[0].entry.ended is not None:
-            is_first_try = isinstance(finished[0], Attempt) and not finished[0].is_inherited
-            must_store = has_waits or self._engine.replays_always or self._program.outputs
-            if is_first_try and len(replay.steps) == 1 and not must_store:
-                return self._go_ahead()
-            return self._store_one()
-        if finished:
-            return self._commit()
-        if has_waits or steps.paused:
-            return self._sleep(min(self._waits.next_time, steps.next_time) - clock.now())
-        return self._sleep()
+    def _has_event(self) -> bool:
+        return self._waits.has_event(self._engine.clock.now())
 
-    def _go_ahead(self) -> Work:
-        """Deliver the only outcome, and then store it. If the code kills the worker, the next owner stores it first."""
-        replay, stored, attempt = self.replay, self._stored, self._steps.finished[0]
-        if not stored.is_prepared:
-            return stored.prepare()
-        attempt.entry.set_position(self._position + 1)
-        replay.held = []
-        replay.deliver(attempt.key, attempt.entry)
-        ending = replay.ending
-        if ending and not ending.is_restart and stored.can_end_with(attempt.entry.size + ending.size):
-            self._next = Driver._release_logs
-            return self._commit()
-        return self._store_one()
-
-    def _release_logs(self) -> Work:
-        if not self._steps.finished:  # otherwise the commit has lost its turn, and the run settles
-            held, self.replay.held = self.replay.held, None
-            for release in held or ():
-                release()
-        return None
+    def _sleep_until_event(self) -> Work:
+        return self._sleep(min(self._waits.next_time, self._steps.next_time) - self._engine.clock.now())
 
     def _rest(self) -> Work:
-        if self._position < LINGER_STEPS or self._engine.replays_always or self._steps.has_work:
+        if self._position < LINGER_STEPS or self._engine.replays_always or self._steps.has_work():
             return self._stop_resting()
         del self._engine.busy[self]
         self._next = Driver._stop_resting
@@ -353,7 +219,7 @@ class Driver:
     def _stop_resting(self) -> Work:
         if self.state != "resting":
             return None
-        if self._steps.places is not None and self._steps.has_work:  # a step has got its place meanwhile
+        if self._steps.places is not None and self._steps.has_work():  # a step has got its place meanwhile
             self.state = "resuming"
             return None
         if (fault := self.unload()) is not None:
@@ -374,21 +240,10 @@ class Driver:
         self.state = "stopped"
         return None
 
-    def _leave(self) -> None:
-        """End the driver. A run that has work left is found again by its reminders."""
-        engine, activation, record = self._engine, self._activation, self._stored.record
-        self.stop()
-        self._owner.on_driver_stop(self)
-        self.unload()
-        activation.release_hold(self._hold)
-        engine.busy.pop(self, None)
-        del self._hold, self._steps.site  # leaves no cycle
-        if self._gone is not None:
-            self._gone.set_result(None)
-        is_at_rest = record.is_waiting or record.status != "running" or self._is_parked
-        is_settled = is_at_rest and self._failure is None and self._stored.state.refusal is None
-        self._owner.on_driver_gone()
-        if activation.owned.closing or is_settled:
+    def _find_again(self) -> None:
+        """Have the reminders of a run that has work left load it again."""
+        engine, activation = self._engine, self._activation
+        if activation.owned.closing:
             return
         for name in (RUNNING, TIMER):
             item = engine.dispatcher.scheduler.find(activation.owned, activation.key, "reminder", name)
@@ -398,35 +253,6 @@ class Driver:
                 engine.dispatcher.scheduler.schedule(item, engine.retry_time())
 
     # Loading
-
-    def _create_steps(self) -> OpenSteps:
-        site = Site(self._engine, self._program, self._activation, self._stored, self._on_attempt_end)
-        return OpenSteps(site)
-
-    def _on_attempt_end(self, fault: Fault | None, error: QuorateError | None) -> None:
-        if error is not None:
-            self._failure = error
-            self.stop()
-        elif fault is not None and self.is_loaded:
-            self.replay.refuse(fault.reason, fault.line)
-        self._wake()
-
-    def _create_replay(self) -> Replay:
-        engine, program = self._engine, self._program
-        id = self._activation.key.decode()
-        return Replay(program, id, self._stored.record, engine.runtime, engine.resources[program])
-
-    def _reset(self) -> None:
-        self.unload()
-        self.replay, self.is_loaded = self._create_replay(), True
-        self._waits = Waits(self.replay, self._stored)
-        self._steps.clear()
-
-    def _begin(self, input: JournalEntry) -> None:
-        self._reset()
-        self._position = self._loaded_at = 0
-        self._enter("running")
-        self.replay.begin(input)
 
     async def _read(self, reader: JournalReader) -> dict[str, JournalEntry]:
         entries = await reader.read()
@@ -455,17 +281,8 @@ class Driver:
         self._enter("resuming")  # so that no step is repeated while the store refuses writes
 
     def _may_reload(self) -> bool:
-        is_busy = self._steps.running or self._steps.finished or self.replay.has_new_patches or self.replay.fault
+        is_busy = self._steps.running or self._steps.finished or self.replay.has_new_patches() or self.replay.fault
         return self._position > self._loaded_at and not is_busy
-
-    def unload(self) -> Fault | None:
-        """Unload the run's tasks, and return the fault if that is impossible."""
-        if not self.is_loaded:
-            return None
-        self.is_loaded = False
-        fault = self.replay.unload()
-        self._warn(self.replay.warning)
-        return fault
 
     def _warn(self, mistake: Fault | None) -> None:
         if mistake is not None:
@@ -486,34 +303,6 @@ class Driver:
 
     # Commits
 
-    def _number(self, entry: JournalEntry) -> JournalEntry:
-        if entry.ended is not None:
-            self._position += 1
-            entry.set_position(self._position)
-        return entry
-
-    def _add_attempt(self, changes: Changes) -> AnyAttempt:
-        attempt = self._steps.finished.pop(0)
-        has_scalars = isinstance(attempt, Attempt) and attempt.step.scalars is not None
-        self._stored.add(changes, attempt.key, self._number(attempt.entry), has_scalars=has_scalars)
-        return attempt
-
-    def _store_one(self) -> Work:
-        stored = self._stored
-        if not stored.is_prepared:
-            return stored.prepare()
-        self._storing = self._add_attempt(changes := stored.state.edit())
-        return self._wait_for(stored.submit(changes), Driver._follow_stored)
-
-    def _follow_stored(self) -> Work:
-        attempt, self._storing = self._storing, None
-        assert attempt is not None, "its commit has just ended"
-        attempt.confirm()
-        if self.is_loaded and self.replay.held is not None:
-            return self._release_logs()
-        self._deliver([(attempt.key, attempt.entry)])
-        return None
-
     async def _hand_over(self, tokens: dict[str, JournalEntry]) -> None:
         try:
             await self._stored.write_all(tokens)
@@ -521,11 +310,6 @@ class Driver:
             for entry in tokens.values():
                 self._engine.detached.forget(entry.runner.token if entry.runner else "")
             raise
-
-    def _deliver(self, outcomes: list[tuple[str, JournalEntry]]) -> None:
-        for key, entry in outcomes:
-            if self.state == "running" and (self.replay.fault is None or self.replay.can_cancel_bug):
-                self.replay.deliver(key, entry)
 
     def _in_turn(self, function: Callable[[], Awaitable[None]]) -> Coroutine[Any, Any, None]:
         """Run a function as a transaction of the key, and wait for its commit."""
@@ -537,37 +321,6 @@ class Driver:
 
         return self._activation.transact("run", TRANSACTION_SECONDS, run)
 
-    def _commit(self) -> Work:
-        """Store what the code has come to. The usual end needs neither a task nor a transaction."""
-        replay, stored = self.replay, self._stored
-        ending, record = replay.ending, stored.record
-        if (
-            ending is None or ending.is_restart or ending.size > stored.value_max or not stored.is_prepared
-            or replay.fault or replay.has_new_patches or record.parents or record.cancel or record.has_ignored_cancel
-            or record.limit or record.deadline is not None
-        ):  # fmt: skip
-            return self._commit_in_turn()
-        changes = stored.state.edit()
-        if not take_turn(self._activation):
-            return self._commit_in_turn()
-        try:
-            if self._steps.finished:
-                self._add_attempt(changes)  # by _go_ahead, so it has run here
-            stored.add_end(changes, ending.value, ending.error, self._position)
-            batch = stored.submit(changes)
-        except BaseException:
-            stored.state.mark_stale()  # the record has changed
-            end_turn(self._activation)
-            raise
-        self.end()
-        batch.callbacks.append(self._end_turn)
-        return self._wait_for(batch, self._next)
-
-    def _end_turn(self, error: QuorateError | None) -> None:
-        end_turn(self._activation)
-        if error is None:
-            self._engine.failing_since = None
-
     async def _commit_in_turn(self) -> None:
         outcomes: list[tuple[str, JournalEntry]] = []
         attempts: list[AnyAttempt] = []
@@ -578,10 +331,8 @@ class Driver:
         if outcomes and outcomes[0][0] == INPUT:  # the run has restarted
             self._begin(outcomes[0][1])
         else:
-            self._deliver(outcomes)
-
-    def _is_cancel_due(self) -> bool:
-        return self._stored.record.cancel == "requested" and not self.replay.is_ending
+            for key, entry in outcomes:
+                self._deliver(key, entry)
 
     async def _transact(self, outcomes: list[tuple[str, JournalEntry]], attempts: list[AnyAttempt]) -> None:
         """Write the changes of a turn. The ``outcomes`` and ``attempts`` that this adds are in the commit."""
@@ -589,10 +340,10 @@ class Driver:
         if ending and ending.size > stored.value_max:
             reason = f"the result, error or new input has over {stored.value_max:,} bytes: store the data elsewhere"
             replay.refuse(reason, self._program.first_line)
-        if replay.fault and not (self._is_cancel_due() and stored.is_finalized and replay.can_cancel_bug):
+        if replay.fault and not (self._is_cancel_due() and stored.is_finalized and replay.can_cancel_bug()):
             await self._become_stuck(replay.fault)
             return
-        fields = replay.take_patches() if replay.has_new_patches else {}
+        fields = replay.take_patches() if replay.has_new_patches() else {}
         note = replay.warning or (_IGNORED_CANCEL if stored.record.has_ignored_cancel else Fault("", ""))
         if not note.reason and ending is None and self._position >= STEPS_MAX // 2:
             note = Fault(_LONG_JOURNAL, self._program.first_line)
@@ -656,7 +407,7 @@ class Driver:
     async def _store_progress(self, fields: dict[str, Any], has_outcomes: bool) -> None:
         """Record whether the run has work to do or waits. Only a run that waits stores the time of its next event."""
         stored, steps, replay = self._stored, self._steps, self.replay
-        is_waiting = not (has_outcomes or steps.is_due(replay, self._engine.clock))
+        is_waiting = not (has_outcomes or steps.is_due(replay))
         fields.update(status="running", is_waiting=is_waiting, waits=(), timer=None)
         if is_waiting:
             shown = itertools.chain(steps.paused.values(), map(entry_of, replay.waits.values()))
@@ -676,12 +427,3 @@ class Driver:
         if self.state == "resuming" or any(getattr(stored.record, name) != value for name, value in fields.items()):
             await stored.save(steps=self._position, epoch=self._activation.owned.epoch, **fields)
         self._enter("resting" if is_waiting else "running")
-
-
-_ACTIONS: Final[dict[State, Callable[[Driver], Work]]] = {
-    "loading": Driver._load,
-    "resuming": Driver._resume,
-    "running": Driver._run,
-    "resting": Driver._rest,
-    "settling": Driver._settle,
-}

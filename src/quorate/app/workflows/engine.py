@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import THREADS
+from quorate.app.core._core import THREADS, BaseEngine
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.core.records.runs import AttemptToken
 from quorate.app.delivery.dispatcher import Dispatcher
@@ -16,10 +16,12 @@ from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.desk import Desks
 from quorate.app.limits.records import PREFIX
+from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.placement.table import RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.deadlock import DeadlockFinder
 from quorate.app.workflows.detached import DetachedAttempts, LocalAttempt
@@ -55,56 +57,47 @@ def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
 
 
 @final
-class Engine:
+class Engine(BaseEngine):
     """The parts of a worker that runs need. Raises ConfigError if a resource is missing."""
+
+    environment: Environment
+    clock: Clock
+    busy: dict[BusyRun, None]
+    resources: dict[Program, Mapping[str, object]]
+    step_failures: dict[Program, Failures]
+    run_failures: dict[Program, Failures]
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], desks: Desks | None,
     ) -> None:  # fmt: skip
+        super().__init__(host.environment)
         self.dispatcher: Final = dispatcher
         self.poison: Final[PoisonDetector] = host.poison
         self.caller: Final = caller
         self.watcher: Final = watcher
         self.table: Final = watcher.table
-        self.environment: Final = host.environment
-        self.clock: Final = host.environment.runtime.clock
-        self.runtime: Final = runtime_for_runs(host.environment.runtime)
-        self.resources: Final = {program: resources.for_component(program.cls) for program in programs}
+        self.runtime = runtime_for_runs(host.environment.runtime)
+        self.resources = {program: resources.for_component(program.cls) for program in programs}
         self.loading: Final = asyncio.Semaphore(LOADING_MAX)
         self.budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
-        self.busy: Final[dict[BusyRun, None]] = {}
-        """The runs that have work to do now. A test waits for them."""
-        self.replays_always = False
-        """Whether each run is unloaded after each outcome. A test may set it."""
-        self.failing_since: float | None = None
-        """Since when the store has refused the commits of runs."""
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
         self.confirmations: Final[set[asyncio.Task[None]]] = set()
         """The messages that tell other workers that the results of their attempts are stored."""
-        self.is_stopping = False
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, desks)
         self.threads: Final = {program: asyncio.Semaphore(THREADS) for program in programs}
-        self.step_failures: Final = {program: Failures() for program in programs}
-        self.run_failures: Final = {program: Failures() for program in programs}
+        self.step_failures = {program: Failures() for program in programs}
+        self.run_failures = {program: Failures() for program in programs}
         self._definitions = host.definitions
         self._is_alive = host.is_alive
         self._worker_name = worker_name
-        self._ready: list[BusyRun] = []
-        self._variables = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
         for program in programs:
             program.check_types()
-
-    def schedule(self, run: BusyRun) -> None:
-        """Advance a run in the next pass of the event loop, outside of any task."""
-        if not self._ready:
-            self.environment.tasks.loop.call_soon(self._advance_ready, context=self._variables)
-        self._ready.append(run)
 
     def _advance_ready(self) -> None:
         ready, self._ready = self._ready, []

@@ -7,7 +7,6 @@ Tasks, futures, ``gather``, ``wait``, ``TaskGroup``, locks and queues of asyncio
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import sys
 from collections.abc import Callable
@@ -19,8 +18,6 @@ from quorate.errors import Canceled
 
 __all__ = ["RunLoop", "Watcher", "creator_of", "is_cancellation"]
 
-CALLBACKS_MAX: Final = 200_000
-"""The most callbacks between two outcomes. Code that polls with ``asyncio.sleep(0)`` would block its worker."""
 _FOREIGN: Final = (
     "add_reader", "add_writer", "create_connection", "create_datagram_endpoint", "create_server",
     "create_unix_connection", "getaddrinfo", "getnameinfo", "run_in_executor", "sock_accept", "sock_connect",
@@ -68,27 +65,10 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     A refused await never ends. An exception could be caught in a loop, which would block the worker.
     """
 
-    def __init__(
-        self,
-        outer: asyncio.AbstractEventLoop,
-        refuse: Callable[[str], object],
-        start_timer: Callable[..., asyncio.TimerHandle],
-        seed: int,
-    ) -> None:
-        super().__init__(outer, refuse, CALLBACKS_MAX)
-        self._start_timer: Callable[..., asyncio.TimerHandle] | None = start_timer
-        self._numbers = itertools.count(seed)
-        """The hashes of tasks. They differ between runs, because asyncio keeps the tasks of all loops in one set."""
-
     def is_cleaning_up(self) -> bool:
         """Return whether the running code handles an exception, or is a task that such code made after a cancel."""
         error, task = sys.exc_info()[1], asyncio.current_task(self)
         return (error is not None and error is not self._outer_error) or (isinstance(task, _Task) and task.is_clean_up)
-
-    def close(self) -> None:
-        """Drop the references to the run, which has no tasks any more."""
-        self.refuse, self._start_timer = str, None
-        self.failed.clear()
 
     def _close_generator(self, generator: Any) -> None:
         """Close a generator that the code has dropped. One that the garbage collector finds later runs no more code."""
@@ -147,17 +127,11 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
         )
         return self.create_future()
 
-    def create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
-        """Start a task in this loop."""
-        task: asyncio.Task[Any]
-        if self.tasks:
-            task = _Task(next(self._numbers), coroutine, loop=self, **options)
-            task.creator = asyncio.current_task(self)
-            task.is_clean_up = self.tracks_clean_up and self.is_cleaning_up()
-        else:  # the task of run() never shares a set with other tasks, and asyncio is faster with its own class
-            task = asyncio.Task(coroutine, loop=self, **options)
-        self.tasks[task] = None
-        task.add_done_callback(self._remove_task)
+    def _create_other_task(self, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+        self._next_hash += 1
+        task = _Task(self._next_hash - 1, coroutine, loop=self, **options)
+        task.creator = asyncio.current_task(self)
+        task.is_clean_up = self.tracks_clean_up and self.is_cleaning_up()
         return task
 
     def time(self) -> float:

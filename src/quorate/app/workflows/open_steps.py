@@ -12,13 +12,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, TypeAlias, final
+from typing import TypeAlias, final
 
 import msgspec
 
+from quorate.app.core._core import BaseOpenSteps
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.desk import Ticket
-from quorate.app.model.clock import Clock
 from quorate.app.workflows.attempts import Attempt, Site
 from quorate.app.workflows.handover import RemoteAttempt
 from quorate.app.workflows.journal import KEPT
@@ -32,26 +32,16 @@ AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
 
 @final
-class OpenSteps:
-    """The open steps of one run."""
+class OpenSteps(BaseOpenSteps):
+    """The open steps of one run. ``core/runs/open_steps.pxi`` finds the due ones, and starts the usual attempt."""
 
-    def __init__(self, site: Site) -> None:
-        self.site = site
-        self.running: Final[dict[str, AnyAttempt]] = {}
-        self.finished: Final[list[AnyAttempt]] = []
-        self.paused: dict[str, JournalEntry] = {}
-        """The stored entries of the steps that have no attempt now."""
-        self._pauses: list[tuple[float, str]] = []
-        """A heap with the end of each pause."""
-        self._due: list[str] = []
-        self._inherited: set[str] = set()
-        self._kept: dict[str, JournalEntry] = {}
-        self.places: Places | None = None
-        """The steps that wait for a limit, once the run has had one."""
+    __slots__ = ()
 
-    def clear(self) -> None:
-        """Forget the steps of an earlier replay, none of which is running."""
-        self.paused, self._pauses, self._due, self._kept = {}, [], [], {}
+    site: Site
+    running: dict[str, AnyAttempt]
+    finished: list[AnyAttempt]
+    places: Places | None
+    _attempt_class = Attempt
 
     def restore(self, entries: Mapping[str, JournalEntry], replay: Replay, *, is_inherited: bool) -> None:
         """Take the open entries of a journal. ``is_inherited``: they may have been running when a worker died."""
@@ -89,66 +79,36 @@ class OpenSteps:
             heapq.heappop(self._pauses)
         return self._pauses[0][0] if self._pauses else math.inf
 
-    @property
-    def has_work(self) -> bool:
-        """Whether an attempt is under way, may get its place soon, or is held back because the worker is stopping."""
-        return bool(self.running or self.finished or self._due or (self.places is not None and self.places.is_patient))
-
-    def is_due(self, replay: Replay, clock: Clock) -> bool:
-        """Return whether an attempt is under way or should start."""
-        self._find_due(replay, clock)
-        return self.has_work
-
-    def _find_due(self, replay: Replay, clock: Clock) -> None:
-        keys, replay.changed = self._due + replay.changed, []
-        now = clock.now() if self.paused else -math.inf
+    def _end_pauses(self, now: float) -> list[str]:
+        keys = []
         while self._pauses and self.next_time <= now:
             keys.append(heapq.heappop(self._pauses)[1])
-        self._due = []
-        for key in dict.fromkeys(keys):
-            if (step := replay.steps.get(key)) is None:
-                continue
-            if key in self.running:
-                if step.is_abandoned:
-                    self.running[key].abandon()
-            elif key in self.paused:
-                if not _must_wait(step, self.paused[key], now):
-                    self._due.append(key)
-            elif not (step.is_abandoned and any(attempt.key == key for attempt in self.finished)):
-                self._due.append(key)
+        return keys
 
-    def launch(self, replay: Replay, clock: Clock) -> None:
-        """Start the attempts that are due, unless the worker is stopping. They run until they wait, or end."""
-        if replay.changed or self._due or self._pauses:
-            self._find_due(replay, clock)
-        if not self._due or self.site.engine.is_stopping:
+    def _is_due_again(self, step: Step, now: float) -> bool:
+        """Return whether a step that is running, paused or abandoned needs an attempt now."""
+        if step.key in self.running:
+            if step.is_abandoned:
+                self.running[step.key].abandon()
+            return False
+        if step.key in self.paused:
+            return not _must_wait(step, self.paused[step.key], now)
+        return not any(attempt.key == step.key for attempt in self.finished)
+
+    def _launch_any(self, step: Step, instance: object) -> None:
+        site, key = self.site, step.key
+        is_limited = step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency)
+        if (tickets := self._take_places(step) if is_limited else ()) is None:
             return
-        site, due, self._due = self.site, self._due, []
-        tasks, extensions = site.engine.environment.tasks, site.program.extensions
-        is_observed = extensions.middleware or extensions.observers or tasks.starter.has_factory()
-        for key in due:
-            step = replay.steps[key]
-            is_limited = step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency)
-            if step.kind == "step" and not (
-                is_observed or is_limited or site.program.outputs or step.is_abandoned or step.method.uses_thread
-                or key in self.paused or key in self._inherited
-            ):  # fmt: skip
-                attempt = self.running[key] = Attempt(site, replay.instance, step, None, False)
-                attempt.start_first(tasks.starter, self)
-                if attempt.task is not None:
-                    tasks.add(attempt.task)
-                continue
-            if (tickets := self._take_places(step) if is_limited else ()) is None:
-                continue
-            attempt = Attempt(site, replay.instance, step, self.paused.pop(key, None), key in self._inherited)
-            attempt.tickets = tickets
-            self._inherited.discard(key)
-            kept = self._kept.pop(key, None)
-            if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
-                attempt.entry.value = kept.value
-            self.running[key] = attempt
-            if (task := tasks.start_eagerly(self.follow(attempt, site))) is not None:
-                attempt.task = task
+        attempt = Attempt(site, instance, step, self.paused.pop(key, None), key in self._inherited)
+        attempt.tickets = tickets
+        self._inherited.discard(key)
+        kept = self._kept.pop(key, None)
+        if kept is not None and kept.digest == step.digest and is_workflow(step.reference):
+            attempt.entry.value = kept.value
+        self.running[key] = attempt
+        if (task := site.engine.environment.tasks.start_eagerly(self.follow(attempt, site))) is not None:
+            attempt.task = task
 
     def _take_places(self, step: Step) -> Sequence[Ticket] | None:
         """Return the tickets for an attempt, or None while the step has to wait."""

@@ -8,16 +8,15 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core.records.head import Head
-from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows import short_journal
 
-__all__ = ["JOURNAL", "JournalReader", "ReadingBudget", "has_rows"]
+__all__ = ["JournalReader", "ReadingBudget", "has_rows"]
 
 Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
 
-JOURNAL: Final = "journal"
-"""The name of the map."""
+
 FIRST_PAGE_ROWS: Final = 8
 PAGE_ROWS: Final = 512
 PAGE_BYTES: Final = 2 << 20

@@ -15,20 +15,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import dataclasses
-import decimal
+import functools
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Final, NoReturn, final
 
 import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
-from quorate.app.core.records.runs import Error, JournalEntry, Kind, RunRecord
-from quorate.app.core.variables import current_headers
+from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
@@ -123,57 +121,41 @@ class Replay(BaseReplay):
     program: Program
     loop: RunLoop
     fault: Fault | None
-    ending: Ending | None
-    _patches: Patches
+    warning: Fault | None
+    _patches: Patches | None
     _timers: Timers | None
     _cancellation: Cancellation | None
     _settled: asyncio.Future[None] | None
 
-    def __init__(
-        self, program: Program, id: str, record: RunRecord, runtime: Runtime, resources: Mapping[str, object]
-    ) -> None:
-        self.id: Final = id
-        seed = int(record.incarnation[:12], 16)
-        loop = RunLoop(runtime.loop, self.refuse, self._start_timer, seed)  # type: ignore[abstract]
-        super().__init__(program, loop, Patches(loop, record), STEPS_MAX)
-        self.is_ending = False
-        self.patches: Final = self._patches.answers
-        self.warning: Fault | None = None
-        """A mistake that does no harm to the run."""
-        self.held: list[Callable[[], object]] | None = None
-        """While the last outcome is not durable yet: the functions that log what the code has logged since."""
-        self.emitted: list[tuple[tuple[int, int], str, bytes, str]] = []
-        """The items that the driver has not taken yet, each with its ``last_emit``, output and line."""
-        self.last_emit = 0, 0
-        """The position behind which the code has last emitted an item, and how many it has emitted there."""
-        self.instance: Any = object.__new__(program.cls)
-        vars(self.instance).update(resources, id=id)
-        self._record = record
-        self._stored = self._last_commit = -1
-        """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
-        self._seen = -1
-        """The last position behind which the code has certainly run before."""
-        self._bug: Fault | None = None
-        """The exception of ``run``, unless the journal has more than the code has used."""
-        self._has_ended_tasks = False
-        self._compensations: list[Step] = []
-        self._children: dict[str, str] = {}
-        self._restart: bytes | None = None
-        self._unloaded_tasks: list[asyncio.Task[Any]] = []
-        self._context = context = RunContext("run")
-        context.runtime, context.replay, context.barrier = runtime, self, self._refuse_call
+    steps_max = STEPS_MAX
+    _loop_class = RunLoop
+    _context_class = RunContext
+
+    # Most runs never change these.
+    last_emit = 0, 0
+    """The position behind which the code has last emitted an item, and how many it has emitted there."""
+    _stored = _last_commit = -1
+    """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
+    _seen = -1
+    """The last position behind which the code has certainly run before."""
+    _bug: Fault | None = None
+    """The exception of ``run``, unless the journal has more than the code has used."""
+    _unloaded_tasks: Sequence[asyncio.Task[Any]] = ()
+
+    @functools.cached_property
+    def _children(self) -> dict[str, str]:
+        return {}
+
+    def _load_patches(self) -> Patches:
+        if self._patches is None:
+            self._patches = Patches(self.loop, self._record)
+        return self._patches
 
     # For the driver
 
-    @property
     def can_cancel_bug(self) -> bool:
-        """Whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
+        """Return whether the fault is a bug that a cancel with ``cancels_tasks`` would end, with the compensations."""
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
-
-    @property
-    def has_new_patches(self) -> bool:
-        """Whether :meth:`take_patches` has something new to store."""
-        return self._patches.has_changed
 
     @property
     def is_replaying(self) -> bool:
@@ -182,33 +164,14 @@ class Replay(BaseReplay):
 
     def take_patches(self) -> dict[str, Any]:
         """Return the fields of the record that have the patches, which must be durable before the next step starts."""
-        return self._patches.take()
+        return self._load_patches().take()
 
     def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
         """Return the entry to store for a pending cancel. If it ends a bug, it also says how far the code has come."""
         entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
-        if cancels_tasks and self.can_cancel_bug:
+        if cancels_tasks and self.can_cancel_bug():
             entry.value = msgspec.msgpack.encode(self._progress())
         return entry
-
-    def begin(self, input: JournalEntry) -> None:
-        """Run the code until it first waits. It inherits only the decimal context of the caller."""
-        self.loop.now = input.resumed or input.started
-        if self._record.admitted > self.loop.now:
-            self.loop.now = self._record.admitted
-        self._start_main(self._run(input.value))
-        self._drain()
-
-    def _start_main(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        def start(numbers: decimal.Context) -> None:
-            current.set(self._context)
-            if self._record.headers is not None:
-                current_headers.set(self._record.headers)
-            decimal.setcontext(numbers)
-            self.program.extensions.resume(self._record.headers)
-            self._main = self.loop.create_task(coroutine)
-
-        contextvars.Context().run(start, decimal.getcontext().copy())
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
         """Start the run, and deliver the stored outcomes. Yields the next key now and then, and whenever its
@@ -227,7 +190,7 @@ class Replay(BaseReplay):
         while done < len(outcomes):
             key, entry = outcomes[done]
             is_unseen = entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)
-            if self.fault is not None and not (self.can_cancel_bug and is_unseen):
+            if self.fault is not None and not (self.can_cancel_bug() and is_unseen):
                 self._bug = None
                 return
             yield key
@@ -237,7 +200,7 @@ class Replay(BaseReplay):
                 self._match(key, entry)
             elif entry.kind == "step" and key not in self.steps:
                 self._bug = None  # other code has come further, and may have added a compensation
-        if self._record.ended is None and (reason := self._patches.find_skipped(entries)):
+        if self._record.ended is None and (reason := self._load_patches().find_skipped(entries)):
             self._bug = None
             self.refuse(reason, self._waiting_line())
 
@@ -254,7 +217,7 @@ class Replay(BaseReplay):
             if self._timers is not None and self._timers.fire(key):
                 self._begun += 1
                 self._check_count(step)
-                self._patches.close(key)
+                self._load_patches().close(key)
             elif not step.is_abandoned:
                 self._resolve(step, entry)
             if self._settled is not None and not self.steps:
@@ -315,7 +278,7 @@ class Replay(BaseReplay):
             text += " because its deadline has passed"
         if entry.value:
             self._cancel_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
-        elif entry.cancels_tasks and self.can_cancel_bug:
+        elif entry.cancels_tasks and self.can_cancel_bug():
             self._cancel_bug(self._progress(), text)
         elif self.is_ending or self.fault is not None:
             return
@@ -352,18 +315,13 @@ class Replay(BaseReplay):
             step.is_abandoned = False
             step.target = f"undo/{step.target}"  # its number must not depend on the steps behind the bug
         self._counts.clear()
-        self._patches.forget_marks()
+        self._load_patches().forget_marks()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
-    def unload(self) -> Fault | None:
-        """End the tasks without any effect. Returns a fault if they cannot be ended."""
+    def _unload_tasks(self) -> Fault | None:
         if (fault := self._end_tasks()) is not None:
             _undead.append(self)
-            return fault
-        self.loop.close()
-        self._context.barrier = self._timers = self._cancellation = None
-        self._context.replay = self._main = None  # type: ignore[assignment]  # leaves no cycle
-        return None
+        return fault
 
     def _end_tasks(self) -> Fault | None:
         self.is_unloaded = self.loop.is_quiet = True
@@ -416,7 +374,9 @@ class Replay(BaseReplay):
                 await asyncio.sleep(0)
         if self._cancellation is not None:
             await self._cancellation.wait_for_clean_up()
-        await self._settle()
+        self._has_ended_tasks = True
+        if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
+            await self._settle()
         if self._restart is not None:
             ending = Ending(self._restart, is_restart=True)
         for step in reversed(self._compensations) if ending.error is not None else ():
@@ -425,7 +385,6 @@ class Replay(BaseReplay):
 
     async def _settle(self) -> None:
         """End the other tasks, and wait until each step that has begun has an outcome."""
-        self._has_ended_tasks = True
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
@@ -470,7 +429,7 @@ class Replay(BaseReplay):
     def _prepare(
         self, kind: Kind, name: str, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Step:
-        step = Step(kind, name, self.line(), method.decode_result)
+        step = Step(kind, name, self.line(), None)
         step.method = method
         try:
             step.arguments = method.encode_arguments(arguments, named)
@@ -557,13 +516,13 @@ class Replay(BaseReplay):
         if self.fault is None and not self.is_unloaded:
             timers.start(handle, step)
             self.new_waits.append(step)
-            if self._patches.is_watching:
+            if self._patches is not None and self._patches.is_watching:
                 self._patches.begin(step)
         return handle
 
     def _check_count(self, step: Step) -> None:
-        if self._begun > STEPS_MAX and not step.is_compensation:
-            self.refuse(f"a run has at most {STEPS_MAX:,} steps: call self.restart() before that", step.line)
+        if self._begun > self.steps_max and not step.is_compensation:
+            self.refuse(f"a run has at most {self.steps_max:,} steps: call self.restart() before that", step.line)
 
     async def _await(self, step: Step) -> Any:
         try:
@@ -582,7 +541,7 @@ class Replay(BaseReplay):
             return False
         if self.is_canceled:
             self._begin_after_cancel(step)
-        if self._patches.is_watching:
+        if self._patches is not None and self._patches.is_watching:
             self._patches.begin(step)
         return True
 
@@ -616,15 +575,16 @@ class Replay(BaseReplay):
                 f"on_failure() cannot undo anything with {method!r}: pass a @q.step or an idempotent method without "
                 "calling it, as in self.on_failure(self.refund, cents)"
             )
-        if len(self._compensations) >= STEPS_MAX:
-            self.stop(f"a run has at most {STEPS_MAX:,} compensations: call self.restart() before that")
+        if len(self._compensations) >= self.steps_max:
+            self.stop(f"a run has at most {self.steps_max:,} compensations: call self.restart() before that")
         step.is_compensation = True
         self._compensations.append(step)
 
     def patched(self, name: str) -> bool:
         """See :meth:`Workflow.patched`."""
-        if name not in self.patches:
-            if not isinstance(name, str) or len(name) > 100 or len(self.patches) >= PATCHES_MAX:
+        patches = self._load_patches()
+        if name not in patches.answers:
+            if not isinstance(name, str) or len(name) > 100 or len(patches.answers) >= PATCHES_MAX:
                 self.stop(f"invalid patch {name!r}: use up to {PATCHES_MAX} names of at most 100 characters")
             if self.position < self._last_commit or self.position <= self._record.passed:
                 is_new = False
@@ -632,8 +592,8 @@ class Replay(BaseReplay):
                 is_new = self.position > self._stored or name in self._record.known_patches
             if self.is_unloaded:
                 return is_new
-            self._patches.decide(name, is_new, self.position)
-        return self.patches[name] if self.is_unloaded else self._patches.ask(name)
+            patches.decide(name, is_new, self.position)
+        return patches.answers[name] if self.is_unloaded else patches.ask(name)
 
     def restart(self, input: Any) -> NoReturn:
         """See :meth:`Workflow.restart`."""

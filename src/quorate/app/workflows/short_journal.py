@@ -7,7 +7,7 @@ Each is a MessagePack array that begins with its name. The usual ones have a sho
     [key, entry]                         any other outcome
 
 A line is a number if it is in the same file as the previous one. A digest is left out if the arguments give it.
-``core/runs/journal.pxi`` writes the short form of a step.
+``core/runs/journal.pxi`` writes these forms.
 """
 
 from __future__ import annotations
@@ -20,23 +20,10 @@ import msgspec
 from quorate.app.core._core import digest_of_scalars
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 
-__all__ = ["BYTES_MAX", "ENTRY_BYTES_MAX", "pack", "unpack"]
+__all__ = ["unpack"]
 
-BYTES_MAX: Final = 2048
-"""Each commit writes all of them again, so later entries get rows."""
-ENTRY_BYTES_MAX: Final = 1024
-
-_encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[Any]).decode
 _decode_pair: Final = msgspec.msgpack.Decoder(tuple[str, JournalEntry]).decode
-
-
-def pack(name: str, entry: JournalEntry, record: RunRecord) -> msgspec.Raw:
-    """Return the stored form of an input, an end, or an outcome."""
-    if name not in (INPUT, END) or entry.error is not None or entry.resumed:
-        return msgspec.Raw(_encode((name, entry)))
-    is_in_record = entry.started == (record.started if name == INPUT else record.ended)
-    return msgspec.Raw(_encode((name, None if is_in_record else entry.started, entry.value)))
 
 
 def unpack(items: Sequence[msgspec.Raw], record: RunRecord) -> dict[str, JournalEntry]:

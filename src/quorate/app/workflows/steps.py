@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from quorate.app.calling.reference import Reference
-from quorate.app.core._core import Step
+from quorate.app.core._core import Ending, Step
 from quorate.app.core.records.call_id import fingerprint
-from quorate.app.core.records.runs import Error, JournalEntry
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.slots import place_of
 from quorate.app.model.methods import Method
 from quorate.app.workflows.program import Program
@@ -28,19 +28,6 @@ class Fault(NamedTuple):
     reason: str
     line: str
     error: BaseException | None = None
-
-
-class Ending(NamedTuple):
-    """How a run has ended: with a result, with an error, or with the input of a restart."""
-
-    value: bytes = b""
-    error: Error | None = None
-    is_restart: bool = False
-
-    @property
-    def size(self) -> int:
-        """The bytes of its value or of its declared error."""
-        return len(self.value) + len(self.error.declared if self.error else b"")
 
 
 def is_workflow(reference: Reference) -> bool:

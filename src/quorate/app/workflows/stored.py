@@ -8,34 +8,28 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.core._core import BaseIncomingMessage, Batch, Changes, TooLarge, pack_step
+from quorate.app.core._core import BaseStoredRun, Changes, TooLarge, pack_entry
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import (
     END,
     INPUT,
-    NEXT_OWNER,
-    RUNNING,
-    SCHEMA,
-    TIMER,
+    JOURNAL,
     VERSION,
     Error,
     JournalEntry,
     Repair,
     RunRecord,
-    erasure_name,
 )
 from quorate.app.limits.records import PREFIX, name_run
 from quorate.app.model.clock import Clock
-from quorate.app.model.context import current
 from quorate.app.state.store import Entry as Row
 from quorate.app.state.view import StateView
 from quorate.app.workflows import short_journal
 from quorate.app.workflows.journal import Parent
 from quorate.app.workflows.output_log import OutputLog
 from quorate.app.workflows.program import Program
-from quorate.app.workflows.reading import JOURNAL, JournalReader, ReadingBudget, has_rows
+from quorate.app.workflows.reading import JournalReader, ReadingBudget, has_rows
 from quorate.errors import Overloaded, QuorateError, Unsupported
-from quorate.limits import VALUE_BYTES_MAX
 
 __all__ = ["DEADLINE", "START", "StoredRun"]
 
@@ -44,40 +38,27 @@ DEADLINE: Final = b"quorate.deadline"
 """The reminders for ``after=`` and ``deadline=``."""
 UNREAD_MAX: Final = 1000
 PARENTS_MAX: Final = 10_000
-OVERHEAD_BYTES: Final = 64 << 10
-OTHER_ENTRIES: Final = 6
-"""The other rows that a commit may hold besides attempts: a wait, its signal, two reminders and two index rows."""
 REPAIRS_KEPT: Final = 20
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 @final
-class StoredRun:
+class StoredRun(BaseStoredRun):
     """The record of a run, its journal, its unread signals, and the parents that wait for its outcome.
 
-    The methods that take ``changes`` do not wait. They need a key that :attr:`is_prepared`.
+    ``core/runs/stored.pxi`` adds its start, its outcomes and its end to a commit.
     """
 
-    record: RunRecord
-    """Set only if the run exists."""
+    __slots__ = ()
 
-    def __init__(self, state: StateView, program: Program, clock: Clock) -> None:
-        self.state: Final = state
-        self.outputs: Final = OutputLog(state) if program.outputs else None
-        self.exists = False
-        store = state.key.slot.storage.store
-        largest = min(store.value_max, VALUE_BYTES_MAX)
-        self.value_max: Final = max(largest - OVERHEAD_BYTES, largest // 2)
-        """The size of the largest input, result or signal."""
-        self.entries_max: Final = max(store.entries_max - OTHER_ENTRIES, 1)
-        """How many entries of the journal fit into a commit."""
-        self.last_entry: JournalEntry | None = None
-        """The outcome of the run, if this instance has written it."""
-        self._program = program
-        self._clock = clock
-        self._last_line = ""
-        self._head_bytes_max = min(short_journal.BYTES_MAX, largest // 8)  # a user's store may take only small heads
+    state: StateView
+    outputs: OutputLog | None
+    _program: Program
+    _clock: Clock
+
+    def _create_outputs(self) -> OutputLog:
+        return OutputLog(self.state)
 
     async def load(self) -> None:
         """Read the record. Raises Unsupported if a later version of Quorate has written it."""
@@ -85,8 +66,6 @@ class StoredRun:
         while key.queue:  # it may be the erasure of the run
             with contextlib.suppress(QuorateError):
                 await key.queue[-1].wait()
-        if key.is_loaded and not key.latest.value:
-            return
         record: RunRecord | None = await self.state.get(RunRecord, default=None)
         if record is not None and record.version > VERSION:
             raise Unsupported(f"a later version of Quorate has written {key.shown}: run that version on all workers")
@@ -100,21 +79,9 @@ class StoredRun:
         """Whether entries may have a meaning that Quorate 0.3 does not know."""
         return self.state.key.slot.storage.formats.is_finalized
 
-    @property
-    def is_prepared(self) -> bool:
-        """Whether a write need not wait for :meth:`prepare`."""
-        key = self.state.key
-        return key.is_loaded and not key.latest.has_bundle
-
-    @property
-    def is_durable(self) -> bool:
-        """Whether all that this instance has written is durable."""
-        state = self.state
-        return not state.key.transaction and state.pending is None and state.refusal is None
-
     async def prepare(self) -> None:
         """Load the key again if a commit of a sweep or of the outbox has failed, and finish an earlier erasure."""
-        while not self.is_prepared:
+        while not self.is_prepared():
             await self.state.prepare()
             if self.state.key.latest.has_bundle:
                 await self.state.key.unbundle()
@@ -136,31 +103,6 @@ class StoredRun:
         record = self._change(changes, fields)
         await self.state.save(changes)
         self.record = record
-
-    def _add_record(self, changes: Changes, record: RunRecord) -> None:
-        key, value = self.state.key, (msgspec.Raw(_encode(record)),)
-        changes.fields["schema"], changes.fields["value"] = SCHEMA, value
-        if key.slot.indexer is not None:  # so that the commit need not decode it
-            key.slot.indexer.check(SCHEMA, value, key.shown, record)
-
-    def _change(self, changes: Changes, fields: dict[str, Any]) -> RunRecord:
-        if _leaves_result_row():
-            fields["has_results"] = True
-        old, new = self.record, msgspec.structs.replace(self.record, **fields)
-        self._add_record(changes, new)
-        if new.version == 1:
-            if _needs_owner(new) != _needs_owner(old):
-                changes.add(_reminder(RUNNING, self._clock.now() if _needs_owner(new) else None))
-            if "timer" in fields and (new.timer is not None or old.timer is not None):
-                changes.add(_reminder(TIMER, new.timer))
-            return new
-        due = NEXT_OWNER if _needs_owner(new) else new.timer
-        if due != (NEXT_OWNER if _needs_owner(old) else old.timer) or (due and "timer" in fields):
-            changes.add(_reminder(TIMER, due))
-        if new.ended is not None and not new.parents and (old.ended is None or old.parents):
-            erase_at = new.ended + self._program.retention
-            changes.add(_reminder(erasure_name(erase_at), erase_at))
-        return new
 
     # The journal
 
@@ -202,40 +144,12 @@ class StoredRun:
         changes = self.state.edit()
         entries = short_journal.unpack(changes.fields.get("journal", self.state.key.latest.journal), self.record)
         if entries.pop(name, None) is not None:
-            changes.fields["journal"] = tuple(short_journal.pack(*item, self.record) for item in entries.items())
+            changes.fields["journal"] = tuple(pack_entry(*item, self.record) for item in entries.items())
             self._last_line = ""
         elif entry is None:
             self._add_row(changes, name, None)
         if entry is not None:
             self.add(changes, name, entry)
-
-    def submit(self, changes: Changes) -> Batch:
-        """Queue changes outside of a transaction."""
-        return self.state._submit(changes)
-
-    def add(self, changes: Changes, name: str, entry: JournalEntry, *, has_scalars: bool = False) -> None:
-        """Add an entry to changes: to the head if it is final and there is room, and otherwise as a row.
-
-        Once a journal has a row, all its entries but the last get one, because they may replace a row. An open
-        transaction has the head to itself.
-        """
-        key = self.state.key
-        head, transaction = key.latest, key.transaction
-        has_no_rows = JOURNAL not in (head.generations or ()) and JOURNAL not in changes.generations
-        if (
-            (name == END or (has_no_rows and (entry.position or name == INPUT)))
-            and self.record.version > 1
-            and (transaction is None or transaction is changes)
-            and len(entry.value) <= short_journal.ENTRY_BYTES_MAX
-        ):
-            items = changes.fields.get("journal", head.journal)
-            short = pack_step(name, entry, self._last_line, has_scalars) if entry.attempts else None
-            item = short_journal.pack(name, entry, self.record) if short is None else short
-            if len(item) + (0 if name == END else sum(map(len, items))) <= self._head_bytes_max:
-                changes.fields["journal"] = (*items, item)
-                self._last_line = self._last_line if short is None else entry.line
-                return
-        self._add_row(changes, name, _encode(entry))
 
     def _add_row(self, changes: Changes, name: str, data: bytes | None) -> None:
         key = self.state.key
@@ -250,21 +164,11 @@ class StoredRun:
 
     async def start(self, input: bytes, digest: bytes, shape: bytes, headers: dict[str, str] | None) -> JournalEntry:
         """Store a new run, and return the entry of its input."""
-        now, is_finalized = self._clock.now(), self.is_finalized
-        if not (is_finalized and self.is_prepared):
+        is_finalized = self.is_finalized
+        if not (is_finalized and self.is_prepared()):
             await self.state.prepare("a workflow", format=3)
             await self.prepare()
-        changes = self.state.edit()
-        self.record = record = RunRecord(
-            os.urandom(12).hex(), version=VERSION if is_finalized else 1, status="running", started=now, digest=digest,
-            epoch=self.state.key.slot.epoch, headers=headers, known_patches=self._program.patches, shape=shape,
-            has_results=_leaves_result_row(),
-        )  # fmt: skip
-        self._add_record(changes, record)
-        changes.add(Row("reminder", TIMER, b"", NEXT_OWNER) if is_finalized else _reminder(RUNNING, now))
-        self.add(changes, INPUT, entry := JournalEntry("input", INPUT, now, value=input))
-        self.exists = True
-        return entry
+        return self.add_start(input, digest, shape, headers, is_finalized)
 
     async def restart(self, input: bytes) -> JournalEntry:
         """Begin a new incarnation, and return the entry of its input."""
@@ -283,10 +187,6 @@ class StoredRun:
         await self.write(INPUT, entry := JournalEntry("input", INPUT, self._clock.now(), value=input))
         return entry
 
-    def can_end_with(self, size: int) -> bool:
-        """Return whether the commit of the end has room for one more entry. ``size`` is that of both."""
-        return self.entries_max > 3 and size < self.value_max // 4
-
     async def end(self, value: bytes, error: Error | None, **fields: Any) -> None:
         """Store the outcome, and send it to a parent. If more parents wait, the timer is due at once."""
         if self.record.limit or self.record.is_queued or self.record.deadline is not None:
@@ -297,30 +197,6 @@ class StoredRun:
             fields["parents"] = self.record.parents - await self._notify(1)
             await self.prepare()
         self._add_outcome(self.state.edit(), outcome, fields)
-
-    def add_end(self, changes: Changes, value: bytes, error: Error | None, steps: int) -> None:
-        """Add the outcome of a run to changes, unless it has a parent that waits, a limit or a deadline."""
-        self._add_outcome(changes, self._create_outcome(value, error), {"steps": steps})
-
-    def _create_outcome(self, value: bytes, error: Error | None) -> JournalEntry:
-        now = self._clock.now()
-        self.last_entry = JournalEntry("end", END, now, ended=now, value=value, error=error)
-        return self.last_entry
-
-    def _add_outcome(self, changes: Changes, outcome: JournalEntry, fields: dict[str, Any]) -> None:
-        error, now, record = outcome.error, outcome.started, self.record
-        is_canceled = error is not None and error.kind == "Canceled" and fields.get("cancel", record.cancel)
-        ending = {
-            "status": "completed" if error is None else "canceled" if is_canceled else "failed", "ended": now,
-            "reason": "" if error is None else error.message[:500], "line": "", "waits": (), "is_waiting": False,
-            "timer": now if fields.get("parents", record.parents) else self._timer_after(now),
-        }  # fmt: skip
-        self.record = self._change(changes, ending | fields)
-        self.add(changes, END, outcome)
-
-    def _timer_after(self, ended: float) -> float | None:
-        """Return the timer of a run that has told its parents. ``retention.py`` erases those of later versions."""
-        return ended + self._program.retention if self.record.version == 1 else None
 
     async def _leave(self) -> dict[str, Any]:
         """Return the place in the run's limit, and delete the reminders of its options."""
@@ -450,19 +326,3 @@ class StoredRun:
         first, end = signals.pop(name)
         await self.state.map("signals", JournalEntry).delete(f"{name}/{first}")
         return signals if first + 1 == end else {**signals, name: (first + 1, end)}
-
-
-def _reminder(name: bytes, due: float | None) -> Row:
-    return Row("reminder", name, None if due is None else b"", due)
-
-
-def _leaves_result_row() -> bool:
-    """Return whether the running call keeps its result in a row, as one with an ``idempotency_key`` does."""
-    context = current.get()
-    if context is None or context.call_id is None:
-        return False
-    return not (context.call_id.number or isinstance(context, BaseIncomingMessage))
-
-
-def _needs_owner(record: RunRecord) -> bool:
-    return not record.is_waiting and record.ended is None

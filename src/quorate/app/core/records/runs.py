@@ -10,9 +10,9 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 __all__ = [
-    "END", "ERASURE", "INPUT", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION", "AttemptFailure", "AttemptToken",
-    "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord", "Status", "erasure_name",
-    "is_erasure", "is_for_next_owner",
+    "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION", "AttemptFailure",
+    "AttemptToken", "Error", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead", "RunRecord", "Status",
+    "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -20,6 +20,8 @@ SCHEMA: Final = 1
 VERSION: Final = 2
 """Of the journals of a finalized app. In version 1, each entry has a row, and a run has two reminders."""
 
+JOURNAL: Final = "journal"
+"""The map with the entries that are not in the head."""
 INPUT: Final = "input"
 END: Final = "end"
 """The names of the first and the last entry of a journal."""

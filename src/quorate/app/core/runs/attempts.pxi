@@ -3,12 +3,13 @@
 STORED_BYTES_MAX = 2048  # the journal must keep arguments of up to this size, because they may have no shape
 
 
+@cython.nonecheck(True)
 cdef class BaseAttempt:
     """The next attempt at a step. ``is_inherited``: the step may have been running when a worker died."""
 
     cdef readonly str key
     cdef readonly Step step
-    cdef public object entry
+    cdef readonly JournalEntry entry
     cdef public object fault  # why the run has to be stuck
     cdef public object task  # None until it has had to wait
     cdef public object tickets  # its places in limits
@@ -17,20 +18,25 @@ cdef class BaseAttempt:
     cdef public bint _is_late
     cdef public object _interruptible, _trial
     cdef public tuple _ending  # the context, result and error of code that has run in ``FirstAttempt``
-    cdef readonly object _site, _instance
+    cdef readonly Site _site
+    cdef readonly object _instance
     cdef readonly str _id
 
     _time_out = abstract
-    _entry_class = _context_class = _id_within_run = None  # the subclass sets these
+    _context_class = _id_within_run = None  # the subclass sets these
 
-    def __init__(self, site, instance, Step step not None, entry, bint is_inherited):
-        record = site.stored.record
+    def __init__(self, Site site not None, instance, Step step not None, JournalEntry entry, bint is_inherited):
+        self.is_inherited = is_inherited
+        self.prepare(site, instance, step, entry)
+
+    cdef prepare(self, Site site, object instance, Step step, JournalEntry entry):
+        cdef RunRecord record = site.stored.record
         self._site, self._instance, self.step, self.key = site, instance, step, step.key
-        self.is_inherited, self._is_abandoned, self.tickets = is_inherited, step.is_abandoned, ()
+        self._is_abandoned, self.tickets = step.is_abandoned, ()
         now = site.engine.clock.now()
         arguments = step.arguments if len(step.arguments) <= <Py_ssize_t>STORED_BYTES_MAX else b""
         if entry is None:
-            entry = self._entry_class(step.kind, step.name, now, step.line, step.digest, arguments)
+            entry = JournalEntry(step.kind, step.name, now, step.line, step.digest, arguments)
             entry.generation = record.generation
         else:
             entry.started, entry.line, entry.digest, entry.arguments = now, step.line, step.digest, arguments
@@ -38,34 +44,35 @@ cdef class BaseAttempt:
         self.entry, entry.is_compensation, entry.shape = entry, step.is_compensation, step.shape
         self._id = f"{<str?>record.incarnation}-{<str?>self._id_within_run(step.key, entry.generation)}"
 
-    def start_first(self, Starter starter not None, steps):
+    cdef start_first(self, BaseOpenSteps steps):
         """Run a step that has no entry and no limit, and tell ``steps`` when it has ended. No task may be running."""
         cdef FirstAttempt attempt = FirstAttempt.__new__(FirstAttempt)
         attempt.attempt, attempt.steps = self, steps
-        self.task = self._interruptible = starter.start(attempt)
+        self.task = self._interruptible = self._site.engine.starter.start(attempt)
+        if self.task is not None:
+            self._site.engine.environment.tasks.add(self.task)
 
     cpdef Context _open(self):
         """Enter the context of the step's code, and start its time."""
         cdef Step step = self.step
         cdef Context context = <Context>new_instance(Context, self._context_class)
-        site, fields = self._site, <object>context
-        engine, program = site.engine, site.program
-        environment = engine.environment
-        context.name, context.chain, context.runtime = step.name, (), environment.runtime
+        cdef BaseEngine engine = self._site.engine
+        program, fields = self._site.program, <object>context
+        context.name, context.chain, context.runtime = step.name, (), engine.step_runtime
         context.deadline = read_clock() + <double>step.policy.timeout
         fields.program, fields.run_id, fields.step_id = program, self._instance.id, self._id
         fields.attempt, fields.mistake = self.entry.attempts + 1, None
         PyContextVar_Set(CURRENT, context)
         if step.headers is not None:
             PyContextVar_Set(HEADERS, step.headers)
-        (<Deadlines?>environment.deadlines).add(context.deadline, type(self)._time_out, self)
+        engine.deadlines.add(context.deadline, type(self)._time_out, self)
         engine.step_failures[program].total += 1
         self.is_executing = True
         return context
 
     cpdef _close(self, Context context):
         """The code of the step has ended. Tasks that it leaves behind have no deadline."""
-        (<Deadlines?>self._site.engine.environment.deadlines).remove(self)
+        self._site.engine.deadlines.remove(self)
         context.deadline = None
 
 
@@ -74,7 +81,7 @@ cdef class FirstAttempt(BaseInvocation):
     """Runs the code of a step. If that does not simply succeed, ``OpenSteps.follow`` goes on in the same task."""
 
     cdef BaseAttempt attempt
-    cdef object steps, site
+    cdef BaseOpenSteps steps
     cdef Context context
 
     cdef object proceed(self, object value):
@@ -88,7 +95,9 @@ cdef class FirstAttempt(BaseInvocation):
             if arguments is None or method.keywords:
                 return self.wait(method.start(attempt._instance, method.decode_arguments(attempt.step.arguments)))
             return self.wait(method.function(attempt._instance, *arguments))
-        site, entry, running = attempt._site, attempt.entry, <dict?>self.steps.running
+        cdef Site site = attempt._site
+        cdef JournalEntry entry = attempt.entry
+        cdef dict running = self.steps.running
         if attempt.is_stopped or (<object>self.context).mistake is not None or running.get(attempt.key) is not attempt:
             return self.go_on(value, None)
         try:
@@ -102,7 +111,7 @@ cdef class FirstAttempt(BaseInvocation):
         entry.attempts, entry.value, entry.ended = 1, data, site.engine.clock.now()
         attempt.has_result, attempt.is_executing, attempt._interruptible, self.attempt = True, False, None, None
         del running[attempt.key]
-        (<list?>self.steps.finished).append(attempt)
+        self.steps.finished.append(attempt)
         if attempt.task is not None:  # otherwise the driver is still launching
             site.on_end(None, None)
 

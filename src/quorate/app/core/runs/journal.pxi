@@ -1,19 +1,41 @@
-# The short form of a step in a head. workflows/short_journal.py describes it, and reads it.
+# The short forms of the entries in a head. workflows/short_journal.py describes them, and reads them.
+
+cdef Py_ssize_t ENTRY_FIELDS = len(JournalEntry.__struct_fields__)
+cdef JournalEntry USUAL_STEP = JournalEntry("step", ..., ..., ..., ..., ..., position=..., ended=..., value=..., attempts=1)
 
 
-def pack_step(str key not None, entry, str last_line not None, bint has_scalars):
+@cython.nonecheck(True)
+cpdef pack_entry(str name, JournalEntry entry, RunRecord record):
+    """Return the stored form of an input, an end, or an outcome."""
+    if (name != INPUT_NAME and name != END_NAME) or entry.error is not None or entry.resumed:
+        return RAW(ENCODE((name, entry)))
+    is_in_record = entry.started == (record.started if name == INPUT_NAME else record.ended)
+    return RAW(ENCODE((name, None if is_in_record else entry.started, entry.value)))
+
+
+cdef bint is_usual_step(JournalEntry entry) except -1:
+    """Return whether all fields that the short form lacks have the values that a reader assumes."""
+    cdef PyObject **usual = slots_of(USUAL_STEP)
+    cdef PyObject **given = slots_of(entry)
+    for at in range(ENTRY_FIELDS):
+        if given[at] != usual[at] and <object>usual[at] is not ... and <object>given[at] != <object>usual[at]:
+            return False
+    return True
+
+
+@cython.nonecheck(True)
+cpdef pack_step(str key, JournalEntry entry, str last_line, bint has_scalars):
     """Return the short form of an outcome, or None if that would not keep all of it.
 
     ``last_line`` is that of the previous step in this form, or empty.
     """
+    if not (entry.arguments and is_usual_step(entry) and entry.name == key[: key.rfind("#")]):
+        return None
     cdef str line = entry.line
     cdef Py_ssize_t colon = line.rfind(":")
-    started, ended, arguments, value, position = entry.started, entry.ended, entry.arguments, entry.value, entry.position
-    if not arguments or entry != type(entry)(
-        "step", key[: key.rfind("#")], started, line, entry.digest, arguments, False, position, False, ended, value,
-        None, 1,
-    ):
-        return None
-    place = int(line[colon + 1 :]) if colon > 0 and last_line[: last_line.rfind(":") + 1] == line[: colon + 1] else line
-    fields = (key, position, ended, <int64_t>max((<double>ended - <double>started) * 1e6, 0.0), place, arguments, value)
+    is_in_same_file = colon > 0 and (last_line is line or last_line[: last_line.rfind(":") + 1] == line[: colon + 1])
+    fields = (
+        key, entry.position, entry.ended, <int64_t>max((<double>entry.ended - <double>entry.started) * 1e6, 0.0),
+        int(line[colon + 1 :]) if is_in_same_file else line, entry.arguments, entry.value,
+    )
     return RAW(ENCODE(fields if has_scalars else fields + (entry.digest,)))

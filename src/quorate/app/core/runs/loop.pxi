@@ -4,6 +4,7 @@ cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio
 cdef object GET_HOOKS = sys.get_asyncgen_hooks, SET_HOOKS = sys.set_asyncgen_hooks
 cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
 
+CALLBACKS_MAX = 200_000  # between two outcomes; code that polls with asyncio.sleep(0) would block its worker
 cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
 
 
@@ -32,16 +33,18 @@ cdef class BaseRunLoop:
     cdef readonly object outer_frame  # while the code runs: the innermost frame of the worker
     cdef public double now
     cdef public bint is_draining, is_quiet, tracks_clean_up
-    cdef public object refuse
+    cdef readonly object refuse, _start_timer
+    cdef public int64_t _next_hash  # of a task; runs differ, because asyncio keeps the tasks of all loops in one set
     cdef public list _interrupted  # the callbacks of canceled futures that have yet to be sorted, or None
     cdef readonly object _ready, _outer_error
     cdef object outer, outer_task, outer_hooks
     cdef Py_ssize_t callbacks_max
 
-    _call_watched = _close_generator = call_exception_handler = abstract
+    _create_other_task = _call_watched = _close_generator = call_exception_handler = abstract
 
-    def __init__(self, outer, refuse, Py_ssize_t callbacks_max):
-        self.outer, self.refuse, self.callbacks_max = outer, refuse, callbacks_max
+    def __init__(self, outer, refuse, start_timer, int64_t seed):
+        self.outer, self.refuse, self._start_timer, self._next_hash = outer, refuse, start_timer, seed
+        self.callbacks_max = CALLBACKS_MAX
         self.tasks, self.failed, self.watchers, self._ready = {}, [], [], deque()
 
     cdef enter(self):
@@ -113,6 +116,20 @@ cdef class BaseRunLoop:
     cpdef create_future(self):
         """Return a future of this loop."""
         return FUTURE(loop=self)
+
+    def create_task(self, coroutine, **options):
+        """Start a task in this loop."""
+        if self.tasks:
+            task = self._create_other_task(coroutine, options)
+        else:  # the task of run() never shares a set with other tasks, and asyncio is faster with its own class
+            task = asyncio.Task(coroutine, loop=self, **options)
+        self.tasks[task] = None
+        task.add_done_callback(self._remove_task)
+        return task
+
+    cpdef close(self):
+        """Drop the references to the run, which has no tasks any more."""
+        self.refuse, self._start_timer, self.failed = str, None, []
 
     def get_debug(self):
         """Return False."""

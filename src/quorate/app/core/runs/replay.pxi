@@ -1,11 +1,16 @@
 # From the call of a step in run() to the delivery of its outcome. workflows/replay.py has all that is unusual.
 
-cdef object BLAKE2B = hashlib.blake2b
+cdef object NEW_HASH = hashlib.blake2b(digest_size=8).copy
+cdef object GET_DECIMALS = decimal.getcontext, SET_DECIMALS = decimal.setcontext, NEW_OBJECT = object.__new__
 
 
 cpdef bytes digest_of_scalars(arguments):
     """Return the digest of a step's arguments if they are scalars, and none has a default."""
-    return BLAKE2B(ENCODE(list(enumerate(arguments))), digest_size=8).digest() if arguments else b""
+    if not arguments:
+        return b""
+    state = NEW_HASH()
+    state.update(ENCODE([(number, value) for number, value in enumerate(arguments)]))
+    return state.digest()
 
 
 cdef bint are_scalars(tuple arguments) except -1:
@@ -22,7 +27,8 @@ cdef class Step:
     cdef public str kind, name, target, line, key
     cdef public str source  # the signal, or the step that has asked a child for its outcome
     cdef public bytes arguments, shape
-    cdef public object decode, headers, future, method, policy, reference, until
+    cdef public object decode  # for its outcome; None if its method does that
+    cdef public object headers, future, method, policy, reference, until
     cdef public double since
     cdef public int64_t position  # how many outcomes the code had seen when it began the step
     cdef public bint is_abandoned, is_compensation
@@ -50,29 +56,65 @@ cdef class Step:
         self.known_digest = digest
 
 
-cdef class BaseReplay:
-    """The steps of one execution of ``run``."""
+@cython.final
+cdef class Ending:
+    """How a run has ended: with a result, with an error, or with the input of a restart."""
 
-    cdef readonly object program
+    cdef readonly object value, error
+    cdef readonly bint is_restart
+    cdef readonly Py_ssize_t size  # of its value or of its declared error
+
+    def __init__(self, value=b"", error=None, bint is_restart=False):
+        self.value, self.error, self.is_restart = value, error, is_restart
+        self.size = len(value) + (0 if error is None else len(error.declared))
+
+
+@cython.nonecheck(True)
+cdef class BaseReplay:
+    """One execution of ``run``, and its steps."""
+
+    cdef readonly object program, instance
+    cdef readonly str id
     cdef readonly BaseRunLoop loop
     cdef readonly dict steps, waits  # those without an outcome
     cdef public list changed  # the keys of new and of abandoned steps
     cdef public list new_waits
+    cdef public list held  # until the last outcome is durable: the functions that log what the code has logged since
+    cdef public list emitted  # the items that the driver has not taken yet, each with its last_emit, output and line
     cdef public int64_t position
-    cdef public bint is_canceled, is_unloaded
-    cdef public object fault, ending
-    cdef public object _patches, _timers, _cancellation, _settled
+    cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
+    cdef public object fault
+    cdef public object warning  # a mistake that does no harm to the run
+    cdef public Ending ending
+    cdef public object _patches, _timers, _cancellation, _settled, _restart  # each is None until the run needs it
     cdef public int64_t _begun
     cdef readonly dict _counts
+    cdef readonly list _compensations
+    cdef readonly RunRecord _record
+    cdef readonly object _main
+    cdef Context context
     cdef dict methods, lines
-    cdef int64_t steps_max
+    cdef int64_t begun_max
 
-    line = _prepare = _await = _may_begin = _deliver_any = _refuse_outcome = _check_tasks = abstract
+    line = refuse = can_cancel_bug = _run = _prepare = _await = _may_begin = _deliver_any = _check_tasks = abstract
+    _refuse_outcome = _refuse_call = _start_timer = _load_patches = _unload_tasks = abstract
+    steps_max = _loop_class = _context_class = None  # the subclass sets these
 
-    def __init__(self, program, BaseRunLoop loop not None, patches, int64_t steps_max):
-        self.program, self.loop, self._patches, self.steps_max = program, loop, patches, steps_max
+    def __init__(self, program, str id not None, RunRecord record not None, runtime, resources):
+        self.program, self.id, self._record, self.begun_max = program, id, record, self.steps_max
         self.methods, self.lines = program.methods, program.lines
         self.steps, self.waits, self._counts, self.changed, self.new_waits = {}, {}, {}, [], []
+        self.emitted, self._compensations = [], []
+        self.loop = self._loop_class(runtime.loop, self.refuse, self._start_timer, int(record.incarnation[:12], 16))
+        if record.patches or record.patch_marks:
+            self._load_patches()
+        self.instance = NEW_OBJECT(program.cls)
+        cdef dict attributes = PyObject_GenericGetDict(self.instance, NULL)
+        attributes.update(resources)
+        attributes["id"] = id
+        cdef Context context = <Context>new_instance(Context, self._context_class)
+        context.name, context.chain, context.runtime, context.barrier = "run", (), runtime, self._refuse_call
+        (<object>context).replay, self.context = self, context
 
     # For the code
 
@@ -85,7 +127,7 @@ cdef class BaseReplay:
         cdef Step step = None
         if not (named or method._defaults) and are_scalars(arguments):
             step = Step.__new__(Step)
-            step.describe("step", method.name, self.find_line(), method.decode_result)
+            step.describe("step", method.name, self.find_line(), None)
             step.method, step.scalars, step.known_digest = method, arguments, None
             try:
                 step.arguments = BaseMethod.encode_arguments(method, arguments, named)
@@ -121,8 +163,8 @@ cdef class BaseReplay:
         step.future, step.since, step.position = BaseRunLoop.create_future(self.loop), self.loop.now, self.position
         self._begun += 1
         if (
-            self._begun > self.steps_max or not self.loop.is_draining or self.fault is not None or self.is_unloaded
-            or self.is_canceled or self._patches.is_watching
+            self._begun > self.begun_max or not self.loop.is_draining or self.fault is not None or self.is_unloaded
+            or self.is_canceled or (self._patches is not None and self._patches.is_watching)
         ) and not self._may_begin(step):
             return step.future
         if step.kind in ("sleep", "signal", "child"):
@@ -135,7 +177,41 @@ cdef class BaseReplay:
 
     # For the driver
 
-    cpdef deliver(self, str key, entry):
+    cpdef begin(self, JournalEntry input):
+        """Run the code until it first waits."""
+        self.loop.now = max(<double>(input.resumed or input.started), <double>self._record.admitted)
+        BaseReplay._start_main(self, self._run(input.value))
+        BaseReplay._drain(self)
+
+    cpdef _start_main(self, coroutine):
+        """Create the task of ``run``. It inherits only the decimal context of the caller."""
+        variables, decimals, extensions = PyContext_New(), GET_DECIMALS().copy(), self.program.extensions
+        PyContext_Enter(variables)
+        try:
+            PyContextVar_Set(CURRENT, self.context)
+            if self._record.headers is not None:
+                PyContextVar_Set(HEADERS, self._record.headers)
+            SET_DECIMALS(decimals)
+            if extensions.injectors:
+                extensions.resume(self._record.headers)
+            self._main = self.loop.create_task(coroutine)
+        finally:
+            PyContext_Exit(variables)
+
+    cpdef unload(self):
+        """End the tasks without any effect. Returns a fault if they cannot be ended."""
+        self.is_unloaded = self.loop.is_quiet = True
+        if (self.loop.tasks or self.loop.watchers) and (fault := self._unload_tasks()) is not None:
+            return fault
+        BaseRunLoop.close(self.loop)
+        self.context.barrier = self._timers = self._cancellation = self._main = None
+        (<object>self.context).replay = None  # leaves no cycle
+
+    cpdef bint has_new_patches(self) except -1:
+        """Return whether ``take_patches`` has something new to store."""
+        return self._patches is not None and self._patches.has_changed
+
+    cpdef deliver(self, str key, JournalEntry entry):
         """Deliver an outcome, and run the code until it waits again. After a bug, all must still be delivered."""
         cdef dict open_steps = self.steps if self._timers is not None or key in self.steps else self.waits
         cdef Step step = open_steps.get(key)
@@ -156,7 +232,7 @@ cdef class BaseReplay:
 
     cpdef _set_result(self, Step step, value):
         try:
-            step.future.set_result(step.decode(value))
+            step.future.set_result((<BaseMethod?>step.method).unpack(value) if step.decode is None else step.decode(value))
         except QuorateError as problem:
             self._refuse_outcome(step, problem)
 
@@ -168,6 +244,7 @@ cdef class BaseReplay:
     def _deliver_many(self, list outcomes not None, Py_ssize_t start, Py_ssize_t count):
         """Deliver outcomes from an index on, and return the next one. Stops at a fault, and at a missing value."""
         cdef Py_ssize_t end = min(start + count, len(outcomes))
+        cdef JournalEntry entry
         self.loop.enter()
         try:
             for at in range(start, end):

@@ -27,23 +27,6 @@ def start_eagerly(Starter starter not None, coroutine):
     return starter.start(background)
 
 
-def take_turn(BaseActivation activation not None):
-    """Keep calls out of a key until ``end_turn``, as an invocation does that waits for its commit.
-
-    Returns False, and does nothing, if the key is not free.
-    """
-    if not activation.is_open or activation._running or activation._uncommitted:
-        return False
-    activation._uncommitted += 1
-    return True
-
-
-def end_turn(BaseActivation activation not None):
-    """Let the calls that have waited since ``take_turn`` start."""
-    activation._uncommitted -= 1
-    BaseActivation.wake(activation)
-
-
 def divert_answer(BaseInvocation invocation not None, function):
     """Let a function take the answer of an incoming call. Returns the one that sends it to the caller."""
     send, invocation.send, invocation.endpoint = invocation.send, function, None

@@ -59,7 +59,8 @@ cdef class Changes:
         self.add(Entry("bundle", BUNDLE, b"", 0.0))
         self.add(Entry("sweep", SWEEP_ERASED, b"", 0.0))
 
-    def add(self, Entry entry not None):
+    @cython.nonecheck(True)
+    cpdef add(self, Entry entry):
         """Write or delete an entry."""
         self.entries[entry.kind, entry.name] = entry
 
