@@ -10,7 +10,8 @@ cpdef enum:
 cdef double FLOOD_PART = FLOOD_SHARE
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
 cdef double MESSAGE_CREDIT_SECONDS = 0.1  # and may save up this much
-cdef double PRELOAD_SECONDS = 0.02  # after this wait for its head, a call starts, so that its deadline is watched
+cdef double PRELOAD_SHARE = 0.04  # after this part of its time, a call starts without its head, to have its deadline
+cdef double PRELOAD_SECONDS_MAX = 1.0  # watched; and after this wait at the latest
 cdef double PRELOAD_TIMEOUT_MIN = 0.5  # a call with less time starts at once, or it might not start at all
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
@@ -79,7 +80,7 @@ cdef class BaseActivation:
         )
         if is_prompt and invocation.is_transaction and not self.state.key.is_loaded and self.state.is_stored:
             if invocation.start_by - invocation.arrived_at > PRELOAD_TIMEOUT_MIN:
-                self.preload()
+                self.preload(min((invocation.start_by - invocation.arrived_at) * PRELOAD_SHARE, PRELOAD_SECONDS_MAX))
         if is_prompt and eager and not self.is_preloading:
             return self.start(invocation)
         cdef list queue = self.waiting
@@ -105,11 +106,11 @@ cdef class BaseActivation:
         elif len(queue) == 1:
             BaseActivation.wake(self)
 
-    cdef preload(self):
+    cdef preload(self, double seconds):
         """Let the invocations wait for the head of the key, because one that starts without it needs a task."""
         self.is_preloading = self.state.key.preload(self._end_preload)
         if self.is_preloading:
-            self.starter.preloads.add(read_clock() + PRELOAD_SECONDS, BaseActivation._stop_waiting, self)
+            self.starter.preloads.add(read_clock() + seconds, BaseActivation._stop_waiting, self)
 
     def _end_preload(self, future):
         self.state.key.end_preload(future)
