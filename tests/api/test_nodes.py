@@ -417,7 +417,7 @@ def test_closing_an_asyncio_client_ends_its_pending_calls() -> None:
             asyncio.ensure_future(twin.get("k", timeout=300)),
         ]
         waker = twin._runner._waker
-        while not waker._completions or waker._completions.waiting < len(
+        while not waker._answers or waker._answers.completions.waiting < len(
             tasks
         ):  # without a majority no call is answered
             await asyncio.sleep(0.001)

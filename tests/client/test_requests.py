@@ -73,8 +73,8 @@ class HeldReplies:
             reply.wait(LONG)
         # The engine handles this request after it has queued the last answer.
         run(self.client._core.backend.barrier(LONG))
-        assert self.runner._completions is not None
-        assert select.select([self.runner._completions.fd], [], [], LONG)[0]
+        assert self.runner._answers is not None
+        assert select.select([self.runner._answers.completions.fd], [], [], LONG)[0]
 
 
 @pytest.mark.parametrize("debug", [False, True])

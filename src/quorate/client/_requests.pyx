@@ -11,6 +11,7 @@ from asyncio import Future, get_running_loop, sleep
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.contextvars cimport PyContext_CopyCurrent, PyContext_Enter, PyContext_Exit
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.ref cimport Py_DECREF, PyObject
 from libc.stdint cimport uint8_t, uint64_t
@@ -242,6 +243,9 @@ cdef int complete(PendingReply reply, bint at_once) except -1:
     except Exception as error:
         future.set_exception(error)
         return 0
+    if at_once and type(future) is LaunchedFlow:
+        (<LaunchedFlow> future).resume(value)
+        return 0
     callbacks = getattr(future, "_callbacks", None) if at_once else None
     if not callbacks or len(callbacks) != 1:
         future.set_result(value)
@@ -262,6 +266,54 @@ cdef object resume_flow(object flow, object value, bint *has_ended):
     return step
 
 
+@cython.final
+@cython.internal
+cdef class LaunchedFlow:
+    """A flow without a task. It takes the place of a future for the reply that it waits for."""
+
+    cdef object flow, loop, variables
+    cdef BaseRunner runner
+
+    cpdef advance(self, value, error):
+        cdef bint has_ended = False
+        try:
+            step = resume_flow(self.flow, value, &has_ended) if error is None else self.flow.throw(error)
+        except StopIteration:
+            return
+        if has_ended:
+            return
+        if isinstance(step, Pause):
+            get_running_loop().call_later(step.seconds, (<object> self).advance, None, None)
+            return
+        cdef LoopAnswers answers = self.runner.current_answers()
+        if isinstance(step, PendingReply):
+            self.loop, self.variables = answers.loop, PyContext_CopyCurrent()
+            answers.completions.add(<PendingReply> step, self)
+        else:
+            answers.future_of(step).add_done_callback(self.follow)
+
+    cdef resume(self, object value):
+        variables = self.variables
+        PyContext_Enter(variables)
+        try:
+            self.advance(value, None)
+        finally:
+            PyContext_Exit(variables)
+
+    def follow(self, future):
+        error = future.exception()
+        self.advance(future.result() if error is None else None, error)
+
+    def done(self):
+        return False
+
+    def set_result(self, value):
+        self.loop.call_soon((<object> self).advance, value, None, context=self.variables)
+
+    def set_exception(self, error):
+        self.loop.call_soon((<object> self).advance, None, error, context=self.variables)
+
+
 async def rest_if_over_in_loop():
     """Never return in a daemon thread at the end of the interpreter; see :mod:`quorate.engine.shutdown`."""
     if is_over():
@@ -277,6 +329,15 @@ cdef class BaseRunner:
         if self._answers is None or not self._answers.is_of_running_loop():
             self._attach_to_loop()
         return self._answers
+
+    def launch(self, flow):
+        """Run a flow that handles its own errors and is never canceled. Its first request is sent at once.
+
+        This is cheaper than ``start``, because the flow gets no task.
+        """
+        cdef LaunchedFlow launched = LaunchedFlow.__new__(LaunchedFlow)
+        launched.flow, launched.runner = flow, self
+        launched.advance(None, None)
 
     async def run(self, flow, step=None):
         """Run a flow, and return its result. Canceling the task raises CancelledError inside the flow.

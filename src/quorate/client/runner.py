@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import weakref
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, final
 
 from quorate.client._requests import BaseRunner, LoopAnswers
-from quorate.client.flow import Flow, Pause
+from quorate.client.flow import Flow
 from quorate.client.outcomes import check_repeatable, checked
 from quorate.engine._engine import ClientSession, Completions
 from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLost
@@ -37,7 +36,7 @@ class Writable(Protocol):
 class AsyncRunner(BaseRunner):
     """Runs flows in the running event loop. Only its thread may call the methods.
 
-    :meth:`run` and :meth:`write` are compiled, in ``_requests.pyx``.
+    :meth:`run`, :meth:`launch` and :meth:`write` are compiled, in ``_requests.pyx``.
     """
 
     def __init__(self) -> None:
@@ -48,10 +47,6 @@ class AsyncRunner(BaseRunner):
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop of the latest request, or None. Any thread may read it."""
         return self._loop
-
-    @property
-    def _completions(self) -> Completions | None:
-        return None if self._answers is None else self._answers.completions
 
     def _attach_to_loop(self) -> None:
         """Let the running event loop deliver the answers. The previous loop, if any, must be closed."""
@@ -76,31 +71,6 @@ class AsyncRunner(BaseRunner):
             future.set_result(end.value)
             return future
         return loop.create_task(BaseRunner.run(self, flow, step))
-
-    def launch(self, flow: Flow[None]) -> None:
-        """Run a flow that handles its own errors and is never canceled. Its first request is sent at once.
-
-        This is cheaper than :meth:`start`, because the flow gets no task.
-        """
-        self._advance(flow, None)
-
-    def _advance(self, flow: Flow[None], answer: asyncio.Future[Any] | None) -> None:
-        try:
-            if answer is None or (error := answer.exception()) is None:
-                step = flow.send(None if answer is None else answer.result())
-            else:
-                step = flow.throw(error)
-        except StopIteration:
-            return
-        future: asyncio.Future[Any] = asyncio.Future()
-        future.add_done_callback(functools.partial(self._advance, flow))
-        loop = future.get_loop()
-        if isinstance(step, Pause):
-            loop.call_later(step.seconds, future.set_result, None)
-            return
-        if self._loop is not loop:
-            self._attach_to_loop()
-        step.attach(self._completions, future)
 
     async def _write_with_flow(
         self, backend: Writable, command: bytes, timeout: float, error: QuorateError | None
