@@ -20,6 +20,7 @@ import quorate.app as q
 from app.support.event_loop import LONGEST_WAIT
 from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.admin import operations
+from quorate.app.core._core import entry_row
 from quorate.app.core.records.rows import Address
 from quorate.app.delivery import outbox, scheduler
 from quorate.app.health import checks
@@ -27,7 +28,7 @@ from quorate.app.placement import membership, plan
 from quorate.app.runtime import host
 from quorate.app.stats import problems
 from quorate.app.stores.binding import open_store
-from quorate.app.stores.cluster import ClusterStore, _entry_row, _head_row
+from quorate.app.stores.cluster import ClusterStore, _head_row
 from quorate.cli.commands.app.placement import status
 from quorate.testing.processes import reserve_port
 
@@ -215,7 +216,7 @@ async def row_keys(space, store, *folders):
     if not hasattr(store, "dump"):
         return [row.key for folder in folders for row in await space.range(prefix=f"{folder}/")]
     rows = [(Address(row.component, row.slot or 0, row.key), row) async for page in store.dump() for row in page]
-    keys = [_head_row(at) if row.kind == "head" else _entry_row(at, row.kind, row.name) for at, row in rows]
+    keys = [_head_row(at) if row.kind == "head" else entry_row(at, row.kind, row.name) for at, row in rows]
     return [key for key in keys if key.startswith(tuple(f"{folder}/".encode() for folder in folders))]
 
 

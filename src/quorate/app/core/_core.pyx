@@ -17,7 +17,7 @@
     state/outbox         the messages that it sends join the transaction too, and later become calls
     state/changes        the changes make a new head
     state/commits        they wait for their commit
-    state/groups         the commits of many keys share a transaction of the cluster
+    state/groups         the commits of many keys share a transaction of the cluster; state/rows names their entries
 
 The usual run of a workflow meets these::
 
@@ -45,9 +45,10 @@ from cpython.contextvars cimport (
     PyContext_Copy, PyContext_CopyCurrent, PyContext_Enter, PyContext_Exit, PyContext_New, PyContextVar_Set, get_value,
 )
 from cpython.long cimport PyLong_AsLongAndOverflow
-from cpython.object cimport PyObject, PyObject_Call, PyTypeObject
+from cpython.object cimport PyObject, PyObject_Call, PyObject_CallObject, PyTypeObject
 from cpython.ref cimport Py_DECREF, Py_INCREF, Py_REFCNT
 from cpython.time cimport monotonic
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport strtoull
@@ -64,6 +65,7 @@ import decimal
 import hashlib
 import itertools
 import os
+import struct
 import sys
 import time
 import types
@@ -79,7 +81,7 @@ from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
-from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD
+from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, VERSION, erasure_name
 from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
@@ -113,6 +115,7 @@ include "caller/outgoing.pxi"
 include "worker/capacity.pxi"
 include "state/changes.pxi"
 include "state/commits.pxi"
+include "state/rows.pxi"
 include "state/groups.pxi"
 include "state/values.pxi"
 include "state/results.pxi"

@@ -12,7 +12,7 @@ from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
-from quorate.app.core.records.rows import Address, Commit, Entry, Kind
+from quorate.app.core.records.rows import TIMED, Address, Commit, Entry, Kind
 from quorate.app.core.records.slots import Slot, SlotId
 
 __all__ = [
@@ -24,9 +24,6 @@ PAGE_ENTRIES: Final = 256
 
 Listed: TypeAlias = Literal["reminder", "message", "failed"]
 """The kinds that operators list across keys."""
-
-TIMED: Final[frozenset[Kind]] = frozenset({"reminder", "message", "result", "sweep", "bundle"})
-"""The kinds whose entries have a due time."""
 
 
 class Due(msgspec.Struct, frozen=True, gc=False):

@@ -24,11 +24,9 @@ from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from typing import Any, Final, TypeAlias, cast, final, get_args
 from urllib.parse import quote, unquote, unquote_to_bytes
 
-import msgspec
-
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore
+from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
 from quorate.app.core.records.runs import ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
@@ -59,8 +57,8 @@ SKIP_ROWS: Final = 64
 PAGE_BYTES: Final = 4 << 20
 TRANSACTIONS_MAX: Final = 32
 """The maximum number of transactions in flight. Further commits wait, and share the next one."""
-BUSY_LOADS: Final = 8
-"""With so many loads in flight, the further ones of a pass of the event loop wake the client's engine only once."""
+BUSY_LOADS: Final = 2
+"""With so many loads and commits in flight, further loads of a pass of the loop wake the client's engine only once."""
 BUSY_COMMITS: Final = 16
 LINGER_SECONDS: Final = 0.002
 """A transaction costs this process as much time as five commits in it. So while BUSY_COMMITS are in flight, further
@@ -96,7 +94,7 @@ class ClusterStore(BaseClusterStore):
     def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`."""
         future: asyncio.Future[tuple[int, bytes]] = asyncio.Future(loop=self._loop)
-        if self._loads >= BUSY_LOADS:
+        if self._loads + self._commits_in_flight >= BUSY_LOADS:
             self._cork.begin()
         try:
             self._client._runner.launch(self._load(address, future))
@@ -122,18 +120,18 @@ class ClusterStore(BaseClusterStore):
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
         """See :class:`StateStore`."""
-        row = await self._client.get(_entry_row(address, kind, name), timeout=self._timeout())
+        row = await self._client.get(entry_row(address, kind, name), timeout=self._timeout())
         return None if row is None else _decode_entry(kind, name, row.value)
 
     async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
-        prefix = _entry_row(address, kind, b"")
+        prefix = entry_row(address, kind, b"")
         rows = await self._range(prefix + start, prefix + end, limit)
         return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
 
     async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
-        prefix = _entry_row(address, kind, b"")
+        prefix = entry_row(address, kind, b"")
         rows = await self._range_back(prefix + start, prefix + end, limit)
         return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
 
@@ -154,7 +152,7 @@ class ClusterStore(BaseClusterStore):
         """See :class:`StateStore`. Without ``of``, the slot of a daemon is a number if its name looks like one."""
         start = b""
         if after is not None:
-            start = _entry_row(Address(component, after.slot or 0, after.key), kind, after.name) + b"\0"
+            start = entry_row(Address(component, after.slot or 0, after.key), kind, after.name) + b"\0"
         if of is None and kind == "message":
             rows = await self._skip_scan(f"timed/{component}/", b"message/", prefix_end(b"message/"), start, limit)
         elif of is not None and kind == "reminder":
@@ -162,7 +160,7 @@ class ClusterStore(BaseClusterStore):
             rows = await self._skip_scan(folder, of.key, of.key + b"\0", start, limit)
         else:
             folder = f"reminders/{component}/" if kind == "reminder" else f"entries/{component}/{kind}/"
-            prefix = folder.encode() if of is None else _entry_row(of, kind, b"")
+            prefix = folder.encode() if of is None else entry_row(of, kind, b"")
             rows = await self._range(max(start, prefix), prefix_end(prefix), limit)
         daemons = [component] if of is not None and isinstance(of.slot, str) else []
         return [_decode_row(row, daemons) for row in rows]
@@ -307,7 +305,7 @@ class ClusterStore(BaseClusterStore):
 
     def _transact(self, group: list[_Request]) -> Flow[int]:
         core = self._client._core
-        conditions, writes, timeout = self._encode(group, _fence, _head_folder, _entry_row, _encode_entry)
+        conditions, writes, timeout = self._encode(group, _fence, _head_folder)
         try:
             committed = yield from core.transact(conditions, writes, [], timeout)
         except LimitExceeded as full:
@@ -350,8 +348,8 @@ class ClusterRows:
             if row.kind == "head":
                 key = _head_row(address)
             else:
-                key = _entry_row(address, row.kind, row.name)
-                value = None if value is None else _encode_entry(Entry(row.kind, row.name, value, row.due))
+                key = entry_row(address, row.kind, row.name)
+                value = None if value is None else encode_entry(Entry(row.kind, row.name, value, row.due))
             length = len(key) + len(value or b"")
             if writes and (len(writes) >= operations_max or size + length > GROUP_BYTES_MAX):
                 await self._write(writes)
@@ -404,35 +402,6 @@ def _slot_prefix(folder: str, slot_id: SlotId) -> str:
     """
     component, slot = slot_id
     return f"{folder}/{component}/{slot if isinstance(slot, int) else quote(slot, safe='')}/"
-
-
-def _entry_row(address: Address, kind: Kind, name: bytes) -> bytes:
-    if kind == "index":
-        return b"search/%b/%b%b" % (address.component.encode(), name, address.key)
-    if kind == "reminder":
-        return _reminder_folder(address.component, address.slot, name) + address.key
-    return _entry_folder(address, kind) + name
-
-
-@functools.lru_cache(maxsize=4096)  # most keys of a slot use the same few names
-def _reminder_folder(component: str, slot: int | str, name: bytes) -> bytes:
-    return f"{_slot_prefix('reminders', (component, slot))}{quote(name, safe='')}/".encode()
-
-
-@functools.lru_cache(maxsize=1024)  # percent-encoding a key is slow, and a message needs three rows
-def _entry_folder(address: Address, kind: Kind) -> bytes:
-    slot_id = (address.component, address.slot)
-    prefix = _slot_prefix("timed", slot_id) if kind in TIMED else f"entries/{address.component}/"
-    return f"{prefix}{kind}/{quote(address.key, safe='')}/".encode()
-
-
-def _encode_entry(entry: Entry) -> bytes:
-    assert entry.value is not None, "a deletion has no value to encode"
-    if entry.kind == "index":
-        return b"%d" % len(entry.name)
-    if entry.kind == "reminder":
-        return msgspec.json.encode(entry.due)
-    return _TIME.pack(entry.due) + entry.value if entry.kind in TIMED else entry.value
 
 
 def _decode_entry(kind: Kind, name: bytes, data: bytes) -> Entry:

@@ -100,9 +100,9 @@ class Engine(BaseEngine):
             program.check_types()
 
     def _advance_ready(self) -> None:
-        ready, self._ready = self._ready, []
-        for run in ready:
-            run.advance()
+        ready, self._ready = self._ready[::-1], []
+        while ready:  # an ended run is freed before the next one allocates, so the garbage collector sees no growth
+            ready.pop().advance()
 
     @property
     def can_hand_over(self) -> bool:

@@ -93,7 +93,7 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
     def _sort_interrupted(self) -> None:
         interrupted, self._interrupted = self._interrupted or [], []
         interrupted.sort(key=lambda pair: pair[0])
-        self._ready.extendleft(handle for _, handle in reversed(interrupted))
+        self._ready[self._done : self._done] = [handle for _, handle in interrupted]
 
     def get_task_factory(self) -> None:
         """Return None. From now on, tasks that are canceled together resume in the order of their creation.

@@ -9,10 +9,12 @@ import msgspec
 
 from quorate.app.core.records.slots import Slot
 
-__all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "Address", "Commit", "Entry", "Kind"]
+__all__ = ["BUNDLE", "SWEEP_ERASED", "SWEEP_HEAD", "TIMED", "Address", "Commit", "Entry", "Kind"]
 
 Kind: TypeAlias = Literal["reminder", "message", "result", "sweep", "bundle", "item", "received", "failed", "index"]
 """The kind of an entry; docs/internals/state.md has the formats."""
+TIMED: Final[frozenset[Kind]] = frozenset({"reminder", "message", "result", "sweep", "bundle"})
+"""The kinds whose entries have a due time."""
 
 SWEEP_HEAD: Final = b"head"
 SWEEP_ERASED: Final = b"erased"

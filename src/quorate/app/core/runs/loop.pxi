@@ -1,7 +1,20 @@
 # The part of a run's event loop that each outcome passes through. workflows/loop.py has the rest.
 
+cdef extern from *:
+    """
+    /* What sys.set_asyncgen_hooks() does, which would cost a tenth of a step. None stands for no hook. */
+    static PyObject *quorate_swap_hook(PyObject **hook, PyObject *next) {
+        PyObject *former = *hook;
+        *hook = next == Py_None ? NULL : Py_NewRef(next);
+        return former == NULL ? Py_NewRef(Py_None) : former;
+    }
+    #define swap_first_iteration(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_firstiter, hook)
+    #define swap_finalizer(hook) quorate_swap_hook(&PyThreadState_Get()->async_gen_finalizer, hook)
+    """
+    object swap_first_iteration(object hook)
+    object swap_finalizer(object hook)
+
 cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
-cdef object GET_HOOKS = sys.get_asyncgen_hooks, SET_HOOKS = sys.set_asyncgen_hooks
 cdef object GET_ERROR = sys.exc_info, GET_FRAME = sys._getframe
 
 CALLBACKS_MAX = 200_000  # between two outcomes; code that polls with asyncio.sleep(0) would block its worker
@@ -36,8 +49,10 @@ cdef class BaseRunLoop:
     cdef readonly object refuse, _start_timer
     cdef public int64_t _next_hash  # of a task; runs differ, because asyncio keeps the tasks of all loops in one set
     cdef public list _interrupted  # the callbacks of canceled futures that have yet to be sorted, or None
-    cdef readonly object _ready, _outer_error
-    cdef object outer, outer_task, outer_hooks
+    cdef readonly list _ready
+    cdef readonly Py_ssize_t _done  # how many callbacks at its front have been taken
+    cdef readonly object _outer_error
+    cdef object outer, outer_task, outer_first_iteration, outer_finalizer
     cdef Py_ssize_t callbacks_max
 
     _create_other_task = _call_watched = _close_generator = call_exception_handler = abstract
@@ -45,21 +60,23 @@ cdef class BaseRunLoop:
     def __init__(self, outer, refuse, start_timer, int64_t seed):
         self.outer, self.refuse, self._start_timer, self._next_hash = outer, refuse, start_timer, seed
         self.callbacks_max = CALLBACKS_MAX
-        self.tasks, self.failed, self.watchers, self._ready = {}, [], [], deque()
+        self.tasks, self.failed, self.watchers, self._ready = {}, [], [], []
 
     cdef enter(self):
         """Take the place of the worker's loop."""
-        self.outer_task, self.outer_hooks = CURRENT_TASK(self.outer), GET_HOOKS()
+        self.outer_task = CURRENT_TASK(self.outer)
         self.outer_frame, self._outer_error = GET_FRAME(), (<tuple>GET_ERROR())[1]
         if self.outer_task is not None:  # since Python 3.14, a thread has one current task for all loops
             LEAVE_TASK(self.outer, self.outer_task)
         SET_RUNNING_LOOP(self)
-        SET_HOOKS(None, self._close_generator)
+        self.outer_finalizer = swap_finalizer(self._close_generator)
+        self.outer_first_iteration = swap_first_iteration(None)
 
     cdef leave(self):
-        task, hooks = self.outer_task, self.outer_hooks
-        self.outer_task = self.outer_hooks = self.outer_frame = self._outer_error = None
-        SET_HOOKS(*hooks)
+        task = self.outer_task
+        swap_first_iteration(self.outer_first_iteration)
+        swap_finalizer(self.outer_finalizer)
+        self.outer_task = self.outer_first_iteration = self.outer_finalizer = self.outer_frame = self._outer_error = None
         SET_RUNNING_LOOP(self.outer)
         if task is not None:
             ENTER_TASK(self.outer, task)
@@ -73,9 +90,10 @@ cdef class BaseRunLoop:
         self.is_draining = True
         try:
             for _ in range(self.callbacks_max):
-                if not ready:
+                if self._done >= len(ready):
                     return
-                handle = ready.popleft()
+                handle, ready[self._done] = ready[self._done], None
+                self._done += 1
                 try:
                     if type(handle) is Callback:
                         self.run(<Callback>handle)
@@ -85,7 +103,8 @@ cdef class BaseRunLoop:
                     self.refuse(f"a task of run() raised {error!r}")
             self.refuse(KEEPS_YIELDING)
         finally:
-            self.is_draining = False
+            del ready[: self._done]
+            self.is_draining, self._done = False, 0
             if not is_entered:
                 self.leave()
 
@@ -95,7 +114,7 @@ cdef class BaseRunLoop:
             return
         PyContext_Enter(callback.variables)
         try:
-            function(*callback.arguments)
+            PyObject_CallObject(function, callback.arguments)
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as error:

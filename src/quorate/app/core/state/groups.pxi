@@ -1,4 +1,4 @@
-# Commits of many keys as one transaction of the cluster. stores/cluster.py has the names of the rows.
+# Commits of many keys as one transaction of the cluster.
 
 cdef object COMPARE = commands.compare, DO_PUT = commands.do_put, DO_DELETE = commands.do_delete
 
@@ -14,7 +14,6 @@ cdef class Rows:
     """What all commits of a key in one epoch have in common."""
 
     cdef bytes fence, head_folder
-    cdef dict folders  # of its messages and receipts, by kind
 
 
 cdef class BaseClusterStore:
@@ -78,7 +77,7 @@ cdef class BaseClusterStore:
             group[key] = self._requests.popleft()
         return list(group.values())
 
-    def _encode(self, list group not None, fence, head_folder, entry_row, encode_entry):
+    def _encode(self, list group not None, fence, head_folder):
         """Return the conditions, the writes and the timeout of a group. The functions are those of the layout."""
         cdef list conditions = [], writes = []
         cdef Commit commit
@@ -102,14 +101,7 @@ cdef class BaseClusterStore:
             if data is not None:
                 writes.append(DO_PUT(head, data) if data else DO_DELETE(head))
             for entry in commit.entries:
-                if <str>entry.kind in ("message", "received"):
-                    if rows.folders is None:
-                        rows.folders = {}
-                    if (folder := rows.folders.get(entry.kind)) is None:
-                        folder = rows.folders[entry.kind] = prefix + entry_row(address, entry.kind, b"")
-                    row = folder + entry.name
-                else:
-                    row = prefix + entry_row(address, entry.kind, entry.name)
+                row = entry_row(address, entry.kind, entry.name, prefix)
                 writes.append(DO_DELETE(row) if entry.value is None else DO_PUT(row, encode_entry(entry)))
         return conditions, writes, timeout
 
