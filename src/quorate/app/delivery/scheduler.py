@@ -116,8 +116,8 @@ class Scheduler:
             if kind is None:
                 continue
             if entry.name[:1] == ERASURE and entry.kind == "reminder" and owned.definition.is_workflow:
-                if entry.due is not None and not (item := self.find(owned, b"", ENDED_RUNS, b"")).is_pausing:
-                    self.schedule(item, entry.due)
+                if entry.due is not None:
+                    self._schedule_erasure(owned, entry.due)
                 continue
             if is_certain and kind.is_replaced:
                 if (old := self.items.get((owned, key, entry.kind, entry.name))) is not None:
@@ -137,6 +137,13 @@ class Scheduler:
             else:
                 is_at_rest = item.state in ("stored", "scheduled")  # decoding the receiver takes time
                 self._dispatcher.take(item, kind.receiver_of(entry) if is_at_rest else None)
+
+    def _schedule_erasure(self, owned: OwnedSlot, due: float) -> None:
+        """Each run ends with this. Nearly always, an earlier run has scheduled the item or the reading of its slot."""
+        if not self._unread.is_due_by((owned, self.kinds[ENDED_RUNS]), due - EARLY_SECONDS):
+            item = self.find(owned, b"", ENDED_RUNS, b"")
+            if not (item.is_pausing or (item.state == "scheduled" and item.due <= due)):
+                self.schedule(item, due)
 
     def schedule(self, item: WorkItem, due: float | None) -> None:
         """Have an item attempted at a time, unless it is scheduled for an earlier one."""

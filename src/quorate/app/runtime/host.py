@@ -314,24 +314,29 @@ class Host(BaseHost):
 
     def _deactivate(self, activation: Activation, reason: str, deadline: float | None = None) -> None:
         """End an activation, unless it is ending. Calls that arrive in the meantime go to the next one."""
-        owned, id = activation.owned, (activation.owned.slot_id, activation.key)
+        if activation.ending is not None:
+            return
+        owned, key = activation.owned, activation.key
+        self.active[owned.slot_id[0]] -= 1
+        if self.owned.get(owned.slot_id, owned) is owned:  # otherwise the slot was regained, perhaps with this key
+            self._idle_checks[owned.slot_id[0]].discard(key)
+        ending = activation.end(reason, deadline)
+        if reason == "idle" and ending.done() and not activation.has_waiting:
+            self._remove(activation, ending)
+        else:
+            self._ending[owned.slot_id, key] = ending
+            ending.add_done_callback(functools.partial(self._remove, activation))
 
-        def ended(task: asyncio.Future[None]) -> None:
-            if self._ending.get(id) is task:
-                del self._ending[id]
-            del owned.activations[activation.key]
-            self._serve_again(activation.take_waiting())
-            if owned.definition.is_always_active and not owned.closing:
-                self.environment.tasks.loop.call_later(RESTART_SECONDS, self._keep_active, owned)
-            if not task.cancelled():  # leave no cycle: collecting thousands of them would block the loop
-                activation.component = None  # type: ignore[assignment]
-
-        if activation.ending is None:
-            self.active[owned.definition.name] -= 1
-            if self.owned.get(owned.slot_id, owned) is owned:  # otherwise the slot was regained, perhaps with this key
-                self._idle_checks[owned.definition.name].discard(activation.key)
-            self._ending[id] = activation.end(reason, deadline)
-            self._ending[id].add_done_callback(ended)
+    def _remove(self, activation: Activation, ending: asyncio.Future[None]) -> None:
+        owned, key = activation.owned, activation.key
+        if self._ending and self._ending.get((owned.slot_id, key)) is ending:
+            del self._ending[owned.slot_id, key]
+        del owned.activations[key]
+        self._serve_again(activation.take_waiting())
+        if owned.definition.is_always_active and not owned.closing:
+            self.environment.tasks.loop.call_later(RESTART_SECONDS, self._keep_active, owned)
+        if not ending.cancelled():  # leave no cycle: collecting thousands of them would block the loop
+            activation.component = None  # type: ignore[assignment]
 
     async def between_instances(
         self, owned: OwnedSlot, key: bytes, change: Callable[[], Awaitable[None]], start_by: float

@@ -213,6 +213,8 @@ class Mailbox(BaseActivation):
 
     def take_waiting(self) -> list[Invocation]:
         """Remove and return the invocations that have not started."""
+        if not (self.waiting or self.messages or self._line or self._timer):
+            return []
         waiting, now = [*self.waiting, *(self.messages or ())], time.monotonic()
         self._leave_line()
         if self._timer is not None:

@@ -56,6 +56,10 @@ class TimerHeap(Generic[T]):
             if due + self._slack < self._alarm_at:
                 self._set_alarm(due + self._slack)
 
+    def is_due_by(self, item: T, due: float) -> bool:
+        """Return whether an item is there with this time or an earlier one."""
+        return (row := self._rows.get(item)) is not None and row[0] <= due
+
     def discard(self, item: T) -> None:
         """Remove an item, if it is there."""
         self._rows.pop(item, None)
