@@ -361,9 +361,11 @@ async def test_timeout_that_has_passed_in_an_outage_loses_against_what_was_store
     assert await world.status_of(run) == "completed"
 
 
+@pytest.mark.parametrize("small", [0, 200])
 @in_world
-async def test_replay_of_large_results_stays_within_the_budget(world):
+async def test_replay_of_large_results_stays_within_the_budget(world, small):
     async def script(self, input):
+        await asyncio.gather(*(self.do("small") for _ in range(small)))  # their rows come first
         size = sum([len(await self.evaluate("large")) for _ in range(100)])
         return size, await self.go.wait()
 
@@ -382,3 +384,18 @@ async def test_replay_of_large_results_stays_within_the_budget(world):
     finally:
         tracemalloc.stop()
     assert engine.budget.left == budget
+
+
+@pytest.mark.parametrize("rows", [8, 9, 13, 14, 18])
+@in_world
+async def test_journal_is_read_whole_wherever_its_pages_end(world, monkeypatch, rows):
+    async def script(self, input):
+        return [await self.do(str(number)) for number in range(rows - 1)], await self.go.wait()
+
+    monkeypatch.setattr(_core, "SHORT_JOURNAL_BYTES_MAX", 0)
+    monkeypatch.setattr(f"{type(world.rig.running.store).__module__}.MEASURED_PAGE_ENTRIES", 5)
+    run = await world.run(script)
+    await world.rig.crash(run)
+    await run.signal(world.Flow.go, "went")
+    names = [str(number) for number in range(rows - 1)]
+    assert (await run.result(timeout=PATIENCE), world.log) == ([names, "went"], names)

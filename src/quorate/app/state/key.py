@@ -24,7 +24,7 @@ from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
 from quorate.app.state.indexer import Indexer
-from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
+from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore, scan_page
 from quorate.app.state.write_time import note_write
 from quorate.errors import (
     AccessDenied,
@@ -280,6 +280,11 @@ class KeyState(BaseKeyState):
         if kind == "message" and (entries := self._cached_messages(start, end)) is not None:
             return entries[:limit]
         return await self.slot.storage.read(self.slot.storage.store.scan(self.address, kind, start, end, limit))
+
+    async def scan_page(self, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """Return committed items; see :func:`scan_page`."""
+        await self.load()
+        return await self.slot.storage.read(scan_page(self.slot.storage.store, self.address, start, end, limit))
 
     # Writing
 

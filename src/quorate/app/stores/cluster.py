@@ -29,7 +29,19 @@ from quorate.api import op
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
 from quorate.app.core.records.runs import ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
+from quorate.app.state.store import (
+    MEASURED_PAGE_ENTRIES,
+    TIMED,
+    Address,
+    Commit,
+    Due,
+    Entry,
+    IndexRange,
+    Kind,
+    Listed,
+    Match,
+    Row,
+)
 from quorate.app.stores.reserve import commit_with_reserve, warn_full
 from quorate.app.stores.reverse_scan import read_backward
 from quorate.client.flow import Flow
@@ -128,6 +140,20 @@ class ClusterStore(BaseClusterStore):
         prefix = entry_row(address, kind, b"")
         rows = await self._range(prefix + start, prefix + end, limit)
         return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
+
+    async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """See :func:`scan_page`. Only Quorate's own nodes limit the bytes of an answer."""
+        core = self._client._core
+        prefix = entry_row(address, "item", b"", core.prefix)
+        limit, skip = MEASURED_PAGE_ENTRIES if self._client.capabilities.service == "quorate" else limit, len(prefix)
+        flow = core.backend.range(prefix + start, prefix + end, limit, False, core.seconds(self._timeout()))
+        page = await self._client._runner.run(flow)
+        entries, size = [], 0
+        for row in page.rows:
+            entries.append(Entry("item", row.key[skip:], value := row.value))
+            if (size := size + len(value)) > PAGE_BYTES:  # an embedded node lends all rows, and only this copies them
+                return entries, True
+        return entries, page.more
 
     async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""

@@ -21,7 +21,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.state.store import Address, Entry, Kind
+from quorate.app.state.store import Address, Entry, Kind, scan_page
 from quorate.app.workflows.journal import Journal
 from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import JournalReader
@@ -74,7 +74,8 @@ async def _read_open_run(reader: RunReader, address: Address) -> Journal | None:
     head, record = await read_head(reader, address)
     if record is None or record.ended is not None:
         return None
-    entries = await JournalReader(functools.partial(reader.scan, address), head, record).read()
+    scans = functools.partial(reader.scan, address), functools.partial(scan_page, reader, address)
+    entries = await JournalReader(*scans, head, record).read()
     return Journal(address.component, address.key.decode(), record, entries)
 
 

@@ -15,7 +15,7 @@ from quorate.app.workflows import short_journal
 __all__ = ["JournalReader", "ReadingBudget", "has_rows"]
 
 Scan: TypeAlias = Callable[[Kind, bytes, bytes, int], Awaitable[list[Entry]]]
-
+ScanPage: TypeAlias = Callable[[bytes, bytes, int], Awaitable[tuple[list[Entry], bool]]]
 
 FIRST_PAGE_ROWS: Final = 8
 PAGE_ROWS: Final = 512
@@ -44,10 +44,13 @@ class ReadingBudget:
 class JournalReader:
     """The committed journal of one run. Call :meth:`close` if it has a budget."""
 
-    def __init__(self, scan: Scan, head: Head, record: RunRecord, budget: ReadingBudget | None = None) -> None:
+    def __init__(
+        self, scan: Scan, scan_page: ScanPage, head: Head, record: RunRecord, budget: ReadingBudget | None = None
+    ) -> None:
         self.left_out: Final[set[str]] = set()
         """The outcomes whose values were over the budget. :meth:`value` reads them again."""
         self._scan = scan
+        self._scan_page = scan_page
         self._head = head
         self._record = record
         self._prefix = b"%b/%d/" % (JOURNAL.encode(), head.generation(JOURNAL))
@@ -60,15 +63,19 @@ class JournalReader:
 
     async def pages(self, after: str | None = None) -> AsyncIterator[dict[str, JournalEntry]]:
         """Yield the entries that have rows, in the order of their names. Pages grow while the rows are small."""
+        if not has_rows(self._head, self._record):
+            return
         prefix, skip = self._prefix, len(self._prefix)
         start, limit, largest = prefix if after is None else prefix + after.encode() + b"\0", FIRST_PAGE_ROWS, 1
-        while has_rows(self._head, self._record):
-            rows = await self._scan("item", start, prefix + b"\xff", limit)
+        rows = await self._scan("item", start, prefix + b"\xff", limit)  # a store may group those of many runs
+        has_more = len(rows) == limit
+        while True:
             yield {row.name[skip:].decode(): _decode(row.value or b"") for row in rows}
-            if len(rows) < limit:
+            if not has_more:
                 return
-            start, largest = rows[-1].name + b"\0", max(largest, *[len(row.value or b"") for row in rows])
-            limit = min(4 * limit, PAGE_ROWS, 1 + PAGE_BYTES // largest)
+            start, largest = rows[-1].name + b"\0", max(largest, *[len(row.value or b"") for row in rows[-limit:]])
+            rows, limit = [], min(4 * limit, PAGE_ROWS, 1 + PAGE_BYTES // largest)
+            rows, has_more = await self._scan_page(start, prefix + b"\xff", limit)
 
     async def read(self) -> dict[str, JournalEntry]:
         """Return all entries."""

@@ -14,6 +14,7 @@ order lead to the same steps, whether they are new or come from the journal.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import dataclasses
 import functools
@@ -179,7 +180,9 @@ class Replay(BaseReplay):
 
         The code is silent up to the position ``seen``, and wherever the journal shows that it has run before.
         """
-        outcomes = sorted([item for item in entries.items() if item[1].position], key=lambda item: item[1].position)
+        items = sorted(entries.items(), key=lambda item: item[1].position)
+        open_count = bisect.bisect_left(items, 1, key=lambda item: item[1].position)
+        outcomes = items[open_count:]
         self._stored = outcomes[-1][1].position if outcomes else 0
         self._last_commit = next((entry.position for _, entry in reversed(outcomes) if not entry.shares_commit), 0)
         self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
@@ -195,7 +198,7 @@ class Replay(BaseReplay):
                 return
             yield key
             done = self._deliver_many(outcomes, done, PASS_OUTCOMES)
-        for key, entry in [item for item in entries.items() if not item[1].position]:
+        for key, entry in items[:open_count]:
             if entry.kind == "call":  # it may have taken effect, so it has to be settled
                 self._match(key, entry)
             elif entry.kind == "step" and key not in self.steps:

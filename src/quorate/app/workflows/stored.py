@@ -112,7 +112,7 @@ class StoredRun(BaseStoredRun):
         if key.queue:
             await key.queue[-1].wait()
         await key.load()
-        return JournalReader(key.scan, key.committed, self.record, budget)
+        return JournalReader(key.scan, key.scan_page, key.committed, self.record, budget)
 
     async def entry(self, name: str) -> JournalEntry | None:
         """Return an entry of the journal."""

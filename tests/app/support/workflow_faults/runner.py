@@ -193,7 +193,7 @@ class Story:
     def _tap(self, worker):
         store = worker.store
         self._loads[worker] = store.load
-        for name in ("load", "get", "scan"):
+        for name in ("load", "get", "scan", "_scan_page"):
             setattr(store, name, functools.partial(self._read, worker, name, getattr(store, name), store.commit))
         commit = store.commit
         store.commit = lambda changes: asyncio.shield(self._spawn(self._commit(worker, commit, changes)))

@@ -139,12 +139,12 @@ class Continuity:
 
     # Statements
 
-    async def select(self, function: str, *arguments: object) -> list[Any]:
-        """Return the rows of a function that takes the app, the cluster and these arguments."""
+    async def select(self, function: str, *arguments: object, within: str = "%s") -> list[Any]:
+        """Return the rows of a function that takes the app, the cluster and these arguments, or of an outer query."""
         for _ in range(CHANGES_MAX):
             is_attached = self.server is not None
             run = await self._current_run() if is_attached else ""
-            query = _select(function, len(arguments), is_attached)
+            query = within % _select(function, len(arguments), is_attached)
             try:
                 rows = await self._database.fetch(query, *self._owner, *arguments, *([run] if is_attached else []))
             except ServerChanged:

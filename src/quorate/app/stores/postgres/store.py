@@ -16,7 +16,19 @@ from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote, unquote
 
 from quorate.app.core.records.slots import Slot, SlotId, claim_key
-from quorate.app.state.store import TIMED, Address, Commit, Due, Entry, IndexRange, Kind, Listed, Match, Row
+from quorate.app.state.store import (
+    MEASURED_PAGE_ENTRIES,
+    TIMED,
+    Address,
+    Commit,
+    Due,
+    Entry,
+    IndexRange,
+    Kind,
+    Listed,
+    Match,
+    Row,
+)
 from quorate.app.stores.postgres.arrays import bigint_array, bytea_array, text_array
 from quorate.app.stores.postgres.batcher import Batcher
 from quorate.app.stores.postgres.continuity import Continuity
@@ -28,6 +40,13 @@ __all__ = ["PostgresStore"]
 LANES: Final = 2
 """The number of concurrent commit groups. A slot has one lane: overlapping shared locks could starve its next owner."""
 COMMIT_BYTES_MAX: Final = 64 << 20
+PAGE_BYTES: Final = 2 << 20
+_FIRST_BYTES: Final = f"""
+SELECT name, value, total FROM (
+    SELECT *, count(*) OVER () AS total, sum(length(value)) OVER (ORDER BY name) - length(value) AS bytes FROM (%s) r
+) r WHERE bytes < {PAGE_BYTES} ORDER BY name
+"""
+"""The first rows of a scan, each with the number of all. The server knows the length of a value without reading it."""
 DUE_PAGE_ROWS: Final = 250
 PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
@@ -129,6 +148,13 @@ class PostgresStore:
         for number, name, value, due in await self._select("scan", *zip(*requests, strict=True)):
             results[number - 1].append(Entry(requests[number - 1][2], name, value, due))
         return results
+
+    async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """See :func:`scan_page`."""
+        columns = zip((*_entry_prefix(address, "item"), start, end, MEASURED_PAGE_ENTRIES))
+        rows = await self.continuity.select("scan", *columns, within=_FIRST_BYTES)
+        has_more = len(rows) == MEASURED_PAGE_ENTRIES or (bool(rows) and len(rows) < rows[0][2])
+        return [Entry("item", name, value) for name, value, _ in rows], has_more
 
     async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
