@@ -25,6 +25,7 @@ SUBCLASSES = {
     "BaseEngine": "workflows.engine:Engine",
     "BaseHost": "runtime.host:Host",
     "BaseIncomingMessage": "delivery.inbox:IncomingMessage",
+    "BaseIndexer": "state.indexer:Indexer",
     "BaseInvocation": "runtime.incoming:Incoming",
     "BaseKeyState": "state.key:KeyState",
     "BaseMethod": "model.methods:Method",

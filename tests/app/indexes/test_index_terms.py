@@ -56,6 +56,26 @@ def test_stored_forms_stay_the_same():
 
 
 @pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        ("", "730001"),
+        ("\0ä\ud800", "7300ffc3a4eda0800001"),
+        (0, "6e80000000000000003d"),
+        (-0.0, "6e80000000000000003d"),
+        (float("-inf"), "6e000fffffffffffff3d"),
+        (2**53, "6ec3400000000000003d"),
+        (-(2**53), "6e3cbfffffffffffff3d"),
+        (2**53 + 1, "6ec3400000000000003e800000000000000f" + b"9007199254740993.".hex()),
+        (2**64, "6ec3f00000000000003d"),
+    ],
+    ids=ascii,
+)
+def test_text_and_numbers_keep_their_stored_forms_also_in_subclasses(value, stored):
+    subclass = type("Subclass", (type(value),), {})
+    assert encode_term(value).hex() == encode_term(subclass(value)).hex() == stored + "2e"
+
+
+@pytest.mark.parametrize(
     "value", [float("nan"), Decimal("nan"), Decimal("snan"), datetime(2026, 1, 1), time(1), None, [1], (1,), 1j]
 )
 def test_values_without_an_order_are_refused(value):

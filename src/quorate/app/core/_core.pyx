@@ -15,6 +15,7 @@
     state/results        a repeated call finds its first result
     state/values         its code reads the cached value, and its writes join the transaction
     state/outbox         the messages that it sends join the transaction too, and later become calls
+    state/indexes        a new value changes the rows of its indexes
     state/changes        the changes make a new head
     state/commits        they wait for their commit
     state/groups         the commits of many keys share a transaction of the cluster; state/rows names their entries
@@ -114,6 +115,7 @@ include "caller/references.pxi"
 include "caller/outgoing.pxi"
 include "worker/capacity.pxi"
 include "state/changes.pxi"
+include "state/indexes.pxi"
 include "state/commits.pxi"
 include "state/rows.pxi"
 include "state/groups.pxi"

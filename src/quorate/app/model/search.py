@@ -10,7 +10,8 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from quorate.app.values.terms import END, FAMILIES, TERM_BYTES_MAX
+from quorate.app.core._core import TERM_BYTES_MAX
+from quorate.app.values.terms import END, FAMILIES
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 

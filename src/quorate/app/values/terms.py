@@ -1,7 +1,8 @@
 """Terms, which are the results of index functions, as bytes that sort as the values do in Python. Pure.
 
 A term is a sequence of parts, and ends with ``END``. A part is one byte for its family, followed by a prefix-free
-encoding. Stored rows depend on these encodings, so they must never change.
+encoding. Stored rows depend on these encodings, so they must never change. ``core/state/indexes.pxi`` encodes text and
+floats, and joins the parts.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
+from quorate.app.core._core import encode_float_part, encode_text_part, join_term
+
 __all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "encode_term", "parse_part", "split_parts"]
 
 Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enum | date | datetime | time
@@ -23,7 +26,6 @@ Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
 
 END: Final = b"."
 """Lower than the byte of each family, so that a tuple sorts before its extensions."""
-TERM_BYTES_MAX: Final = 512
 
 FAMILIES: Final = {
     b"b": "bytes",
@@ -42,7 +44,6 @@ _SIGN: Final = 1 << 63
 _EXACT_MAX: Final = 1 << 53
 _INVERT: Final = bytes(range(255, -1, -1))
 _PART: Final = re.compile(rb"[bs].*?\0\x01|n.{8}(?:=|[<>].{8}.*?[.\xd1])|[dmt].{8}|u.{16}", re.DOTALL)
-_pack_float: Final = struct.Struct(">d").pack
 _pack_count: Final = struct.Struct(">cQ").pack
 
 
@@ -52,12 +53,7 @@ def encode_term(term: Any) -> bytes:
     >>> encode_term(("anna", 2)) < encode_term(("anna", 10.5)) < encode_term("anna!")
     True
     """
-    data = b""
-    for part in term if isinstance(term, tuple) else (term,):
-        data += _ENCODERS.get(type(part), encode_part)(part)
-    if len(data) > TERM_BYTES_MAX:
-        raise ValueError(f"the result has {len(data)} bytes: expected at most {TERM_BYTES_MAX}; use a prefix or a hash")
-    return data + END
+    return join_term(b"", term, encode_part)
 
 
 def encode_part(value: Any) -> bytes:
@@ -97,37 +93,23 @@ def parse_part(text: str, family: bytes) -> bytes:
         raise ValueError(f"the index has {FAMILIES[family]} there{_EXAMPLES.get(family, '')}") from None
 
 
-def _encode_text(value: str) -> bytes:
-    return b"s" + str.encode(value, "utf-8", "surrogatepass").replace(b"\0", b"\0\xff") + b"\0\1"
-
-
 def _encode_bytes(value: bytes) -> bytes:
     return b"b%b\0\1" % value.replace(b"\0", b"\0\xff")
 
 
-def _encode_float(value: float, rest: bytes = b"=") -> bytes:
-    if value >= 0:
-        return b"n" + _pack_float(-abs(value)) + rest  # sets the highest bit, also for -0.0
-    if value < 0:
-        return b"n" + _pack_float(value).translate(_INVERT) + rest
-    raise ValueError("NaN cannot be ordered: use None, or another number")
-
-
 def _encode_int(value: int) -> bytes:
-    if 0 < value <= _EXACT_MAX:  # the usual case, without a further call
-        return b"n" + _pack_float(-value) + b"="
-    return _encode_float(float(value)) if abs(value) <= _EXACT_MAX else _encode_decimal(Decimal(value))
+    return encode_float_part(float(value)) if abs(value) <= _EXACT_MAX else _encode_decimal(Decimal(value))
 
 
 def _encode_decimal(value: Decimal) -> bytes:
     """Return the nearest float, and unless that is exact, the side on which the value lies and all its digits."""
     nearest = math.nan if value.is_nan() else float(value)
     if value.is_nan() or value == (exact := Decimal.from_float(nearest)):
-        return _encode_float(nearest)
+        return encode_float_part(nearest)
     digits = "".join(map(str, value.as_tuple().digits)).rstrip("0")
     magnitude = b"%b%b." % ((_SIGN + value.adjusted()).to_bytes(8, "big"), digits.encode())
-    side = b"<" if value < exact else b">"
-    return _encode_float(nearest, side + (magnitude.translate(_INVERT) if value < 0 else magnitude))
+    side = b"<" if value < exact else b">"  # replaces the "=" of an exact number
+    return encode_float_part(nearest)[:-1] + side + (magnitude.translate(_INVERT) if value < 0 else magnitude)
 
 
 def _encode_datetime(value: datetime) -> bytes:
@@ -148,11 +130,11 @@ def _parse_number(text: str) -> Decimal | bool:
 
 
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
-    str: _encode_text,
+    str: encode_text_part,
     bytes: _encode_bytes,
     bool: _encode_int,
     int: _encode_int,
-    float: _encode_float,
+    float: encode_float_part,
     Decimal: _encode_decimal,
     UUID: lambda value: b"u%b" % value.bytes,
     datetime: _encode_datetime,  # before date, which is its base class
