@@ -6,7 +6,7 @@ import pytest
 
 from postgres.ledger import eventually
 from postgres.test_conformance import bare_store
-from quorate.app.state.store import Address, Commit, Entry, Row
+from quorate.app.state.store import Address, Commit, Entry, IndexRange, Row
 from quorate.errors import Moved
 
 pytestmark = pytest.mark.slow
@@ -36,6 +36,36 @@ def test_commits_keep_names_that_look_like_the_syntax_of_arrays(postgres):
     async def main():
         async with bare_store(postgres.store_url("syntax")) as store:
             await asyncio.gather(*(check(store, name) for name in names))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("others", [(), (Entry("reminder", b"r", b"", 1.5),)], ids=["alone", "mixed"])
+def test_index_rows_of_a_group_follow_their_own_commits(postgres, others):
+    component = 'a","\\'
+
+    def commit(key, version, *entries):
+        return Commit(Address(component, 1, key), 1, version, b"head", entries)
+
+    async def main():
+        old, new, deletion = Entry("index", b"old", b""), Entry("index", b"new", b""), Entry("index", b"old", None)
+        async with bare_store(postgres.store_url(f"rows{len(others)}")) as store:
+            await store.take((component, 1), 1)
+            keys = [b"", b"kept", b"refused", b"repeated", b"unchanged"]
+            versions = {key: await store.commit(commit(key, 0, old)) for key in keys}
+            group = [
+                commit(b"unchanged", versions[b"unchanged"]),
+                commit(b"repeated", versions[b"repeated"], old, new, *others),
+                commit(b"refused", 0, deletion, new),
+                commit(b"kept", versions[b"kept"]),
+                commit(b"", versions[b""], deletion, new),
+            ]
+            outcomes = await asyncio.gather(*map(store.commit, group), return_exceptions=True)
+            assert list(map(type, outcomes)) == [int, int, Moved, int, int]
+            matches, _ = await store.search(IndexRange(component, "", b"", b"z"), 100, False)
+            expected = [(b"new", b""), (b"new", b"repeated"), *((b"old", key) for key in keys[1:])]
+            assert [(match.name, match.key) for match in matches] == expected
+            assert await store.scan(group[1].address, "reminder", b"", b"z", 100) == list(others)
 
     asyncio.run(main())
 

@@ -29,7 +29,7 @@ from quorate.app.state.store import (
     Match,
     Row,
 )
-from quorate.app.stores.postgres.arrays import bigint_array, bytea_array, text_array
+from quorate.app.stores.postgres.arrays import bigint_array, bytea_array, empty_bytea_array, text_array
 from quorate.app.stores.postgres.batcher import Batcher
 from quorate.app.stores.postgres.continuity import Continuity
 from quorate.errors import LimitExceeded, Moved
@@ -52,8 +52,10 @@ PURGE_ROWS: Final = 1000
 _NO_EPOCH: Final = -1
 """Below every stored epoch."""
 _HEAD_ARRAYS: Final = ("text", "text", "bytea", "bigint", "bigint", "bigint", "")
+"""The columns of heads that are sent as text."""
 _ENTRY_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "", "")
-"""The columns of a commit that are sent as text."""
+_INDEX_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "bytea", "")
+"""Likewise for entries. The values of index rows are empty, so they are sent as text too."""
 
 _Columns: TypeAlias = tuple[Any, ...]
 
@@ -220,10 +222,12 @@ class PostgresStore:
         """See :class:`StateStore`."""
         address = commit.address
         size = largest = len(commit.head or b"")
+        overhead = 100 + len(address.key)
         for entry in commit.entries:
-            length = len(entry.value or b"")
-            largest = max(largest, length)
-            size += 100 + len(address.key) + len(entry.name) + length
+            size += overhead + len(entry.name)
+            if entry.value:
+                size += len(entry.value)
+                largest = max(largest, len(entry.value))
         if largest <= self.value_max and size <= COMMIT_BYTES_MAX and len(commit.entries) <= self.entries_max:
             return self._lanes[hash(address.slot) % LANES].submit(commit, (address.component, address.key), size)
         refusal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -247,18 +251,13 @@ class PostgresStore:
             results.append(new_version)
         heads.sort()  # the order of locks
         components, slots, keys, epochs, versions, new_versions, values, indexes = zip(*heads, strict=True)
-        entries = [
-            (number, *_entry_prefix(commits[index].address, entry.kind), entry.name, entry.value, entry.due)
-            for number, index in enumerate(indexes, 1)
-            for entry in commits[index].entries
-        ]
-        entry_columns = _entry_columns(*zip(*entries, strict=True)) if entries else [None] * 8
+        entry_columns, entry_arrays = _entry_columns([commits[index] for index in indexes], slots)
 
         def arguments() -> _Columns:
             numbers = map(bigint_array, (self._fenced(components, slots, epochs), versions, new_versions))
             return text_array(components), text_array(slots), bytea_array(keys), *numbers, values, *entry_columns
 
-        accepted = await self.continuity.write("commit", lane, arguments, _HEAD_ARRAYS + _ENTRY_ARRAYS)
+        accepted = await self.continuity.write("commit", lane, arguments, _HEAD_ARRAYS + entry_arrays)
         for index, is_accepted in zip(indexes, accepted, strict=True):
             if not is_accepted:
                 results[index] = Moved("the slot has another owner, or the key has another version")
@@ -292,12 +291,28 @@ class PostgresStore:
             await self._select("restore", *zip(*values, strict=True))
 
 
-def _entry_columns(*columns: _Columns) -> _Columns:
-    numbers, components, keys, kinds, slots, names, values, dues = columns
-    return (
-        bigint_array(numbers), text_array(components), bytea_array(keys), text_array(kinds), text_array(slots),
-        bytea_array(names), values, dues,
-    )  # fmt: skip
+def _entry_columns(commits: list[Commit], slots: Sequence[str]) -> tuple[_Columns, tuple[str, ...]]:
+    """Return the columns of the commits' entries, and the types of those that are sent as text."""
+    entries = [entry for commit in commits for entry in commit.entries]
+    if not entries:
+        return (None,) * len(_ENTRY_ARRAYS), _ENTRY_ARRAYS
+    counts = [len(commit.entries) for commit in commits]
+    kinds = [entry.kind for entry in entries]
+    owners = (
+        bigint_array(range(1, len(commits) + 1), counts),
+        text_array([commit.address.component for commit in commits], counts),
+        bytea_array([commit.address.key for commit in commits], counts),
+    )
+    names, values = bytea_array([entry.name for entry in entries]), [entry.value for entry in entries]
+    if kinds.count("index") == len(kinds):  # index rows have neither a slot nor a time
+        return (*owners, text_array(kinds), None, names, empty_bytea_array(values), None), _INDEX_ARRAYS
+    entry_slots = [
+        slot if entry.kind in TIMED else ""
+        for commit, slot in zip(commits, slots, strict=True)
+        for entry in commit.entries
+    ]
+    dues = [entry.due for entry in entries]
+    return (*owners, text_array(kinds), text_array(entry_slots), names, values, dues), _ENTRY_ARRAYS
 
 
 def _entry_prefix(address: Address, kind: Kind) -> tuple[str, bytes, str, str]:
