@@ -48,6 +48,34 @@ async def test_collector_skips_active_keys_and_frees_their_cycles_later():
         assert len(instances) == 0
 
 
+@pytest.mark.parametrize("has_waited", [False, True])
+@in_event_loop
+async def test_calls_of_active_keys_leave_nothing_for_the_collector(has_waited):
+    app, keys = q.App("collected"), range(1000)
+
+    @app.sharded(slots=1)
+    class Key(q.Component[int]):
+        @q.call(idempotent=True)
+        async def add(self) -> None:
+            await self.state.put(await self.state.get(int, default=0) + 1)
+
+    async def tracked_after_calls(at_once):
+        for first in keys[::at_once]:
+            await asyncio.gather(*(Key.at(key, timeout=PATIENCE).add() for key in keys[first : first + at_once]))
+        await asyncio.sleep(0)  # until then the loop holds the gathered tasks
+        return len(gc.get_objects())
+
+    async with quorate.aio.local() as client, app.run(client):  # the store of run_app keeps Python objects
+        await tracked_after_calls(1)
+        gc.collect()
+        gc.disable()  # a collection would stop tracking the tuples that it has had to visit
+        try:
+            before = len(gc.get_objects())
+            assert await tracked_after_calls(len(keys) if has_waited else 1) - before < len(keys) / 2
+        finally:
+            gc.enable()
+
+
 @pytest.mark.parametrize("has_hook", [False, True])
 @in_event_loop
 async def test_deactivated_keys_are_freed_without_the_collector(has_hook):

@@ -15,3 +15,13 @@ def set_collected(BaseActivation activation not None, bint is_collected):
                 PyObject_GC_UnTrack(<void *>part)
         elif PyObject_IS_GC(part) and not PyObject_GC_IsTracked(part):
             PyObject_GC_Track(<void *>part)
+
+
+cdef inline void untrack_field(object value) noexcept:
+    """Let the collector skip a tuple of a head, which is never part of a cycle.
+
+    A write frees as many tuples as it makes, so it brings the next collection no closer. That collection would then
+    have to visit the new tuples of all keys at once.
+    """
+    if type(value) is tuple and PyObject_GC_IsTracked(value):
+        PyObject_GC_UnTrack(<void *>value)

@@ -110,6 +110,7 @@ cdef Head with_fields(Head head, dict fields):
     cdef Py_ssize_t at
     for name, value in fields.items():
         at = HEAD_POSITIONS[name]
+        untrack_field(value)
         Py_INCREF(value)
         slots[at] = <PyObject *>value
     for at in range(len(HEAD_POSITIONS)):

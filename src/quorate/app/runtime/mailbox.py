@@ -179,7 +179,7 @@ class Mailbox(BaseActivation):
                 kept.append(call)
                 call.busy_seconds = 0.0 if call.is_read else min(call.line.durations.busy, self._longest)
                 ahead += call.busy_seconds
-        self.waiting, self._queued_seconds = kept, ahead
+        self.waiting[:], self._queued_seconds = kept, ahead  # the collector would track a new list
         if len(kept) > LONG_QUEUE and at < math.inf:
             at = max(min(at, now + REVIEW_SECONDS), now + pause)
         if self.messages:

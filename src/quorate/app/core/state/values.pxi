@@ -25,7 +25,7 @@ cdef class BaseStateView:
     cdef readonly Changes _changes
     cdef readonly Context _owner
     cdef object cls, checks, clock
-    cdef object decode  # for the expected type
+    cdef object decoder  # for the expected type; keys share it, whereas the collector would track a bound method of each
     cdef list observers
     cdef int64_t failures
     cdef bint is_stored, is_pipelined
@@ -49,7 +49,7 @@ cdef class BaseStateView:
         cdef Head head
         cdef tuple value
         if type is not self._expected:
-            self._expected, self.decode = type, None
+            self._expected, self.decoder = type, None
         if not self.is_stored and self._is_in_memory():
             schema, value = self.cls.schema, self._memory
         else:
@@ -68,10 +68,10 @@ cdef class BaseStateView:
             return default
         if schema != self.cls.schema:
             return self._convert(schema, value[0], type)
-        if self.decode is None:
-            self.decode = self.definition.extensions.codec.decoder_for(type).decode
+        if self.decoder is None:
+            self.decoder = self.definition.extensions.codec.decoder_for(type)
         try:
-            result = self.decode(value[0])
+            result = self.decoder.decode(value[0])
         except msgspec.DecodeError as error:
             raise self._misfit(schema, type, error) from None
         if self._read_as is not False:

@@ -154,6 +154,9 @@ cdef class BaseActivation:
                 BaseActivation.wake(self)
             else:
                 self._join_line(invocation)
+        elif self._timer is not None and not (self.waiting or self.messages):
+            self._timer.cancel()  # after a burst, the timers of thousands of keys would start a full collection
+            self._timer, self._review_at = None, INFINITY
 
     cpdef list _next_queue(self):
         """Return the queue whose first invocation is next, if the key is ready for it."""
