@@ -18,7 +18,7 @@ from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Key, key_of, prefix_end
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
 from quorate.recipes.context import TaskRunner, TaskWatchRunner
-from quorate.store.views import EventKind
+from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["AsyncWatch", "Event", "WatchedHistory"]
 
@@ -56,7 +56,7 @@ class WatchedHistory:
         ):
             raise InvalidArgument(f"invalid revision {revision!r}: expected that of the last known change, or None")
         name = core.prefix if prefix and not key else key_of(key, core.prefix)
-        self.events: deque[Event] = deque()  # fetched, and not returned yet
+        self.events: deque[WatchEvent] = deque()  # fetched, and not returned yet; names include the namespace
         self.returned = revision or 0  # all changes up to this revision have been returned
         self._fetched = revision  # all changes up to this revision have been fetched
         self._backend = core.backend
@@ -96,20 +96,17 @@ class WatchedHistory:
                     first_available=page.first_available,
                 )
             self._fetched = page.complete
-            for change in page.events:
-                event = Event.__new__(Event)
-                event.__dict__.update(  # __init__ of a frozen dataclass takes twice as long
-                    kind=change.kind, key=change.name[self._prefix_length :], value=change.value,
-                    revision=change.revision, version=change.version, session=change.session,
-                    last_of_revision=change.last_of_revision,
-                )  # fmt: skip
-                self.events.append(event)
+            self.events.extend(page.events)
             if not self.events:
                 self.returned = self._fetched
 
     def take(self) -> Event:
         """Return the next event that was fetched."""
-        event = self.events.popleft()
+        change, event = self.events.popleft(), Event.__new__(Event)
+        event.__dict__.update(  # __init__ of a frozen dataclass takes twice as long
+            kind=change.kind, key=change.name[self._prefix_length :], value=change.value, revision=change.revision,
+            version=change.version, session=change.session, last_of_revision=change.last_of_revision,
+        )  # fmt: skip
         if not self.events:
             assert self._fetched is not None, "a watch with events has begun"
             self.returned = self._fetched

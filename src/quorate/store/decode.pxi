@@ -312,13 +312,15 @@ def decode_events(bytes data not None, size_t skip=0) -> tuple[bool, int, int, l
                     events.append(replace(events.pop(), last_of_revision=True))
                 continue
             events.append(event := WatchEvent.__new__(WatchEvent))
-            event.__dict__.update(  # __init__ of a frozen dataclass takes twice as long
-                revision=load_le64(head), kind=kind,
-                name=PyBytes_FromStringAndSize(<const char *> item_key(row) + skip, row.key_length - <Py_ssize_t> skip),
-                value=PyBytes_FromStringAndSize(<const char *> item_value(row), row.value_length),
-                version=row.version, session=load_le64(head + 8), acquisition=load_le64(head + 16),
-                token=load_le64(head + 24), last_of_revision=head[33] != 0,
-            )
+            event.revision = load_le64(head)  # __init__ would run in the interpreter
+            event.kind = kind
+            event.name = PyBytes_FromStringAndSize(<const char *> item_key(row) + skip, row.key_length - <Py_ssize_t> skip)
+            event.value = PyBytes_FromStringAndSize(<const char *> item_value(row), row.value_length)
+            event.version = row.version
+            event.session = load_le64(head + 8)
+            event.acquisition = load_le64(head + 16)
+            event.token = load_le64(head + 24)
+            event.last_of_revision = head[33] != 0
         finally:
             item_release(row)
     finish_answer(&cursor)

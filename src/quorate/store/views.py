@@ -173,9 +173,12 @@ class Result:
         return ResultFlag.MORE in self.flags
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class WatchEvent:
-    """One change. ``value`` is the new value, or the last one of a deleted key. Permit events have token and holder."""
+    """One change. ``value`` is the new value, or the last one of a deleted key. Permit events have token and holder.
+
+    Treat it as read-only. It is not frozen because that makes it several times as slow to create.
+    """
 
     revision: int
     kind: EventKind
