@@ -72,13 +72,15 @@ class History:
         moves = Counter[tuple[str, str]]()
         for component, claims in self._table.claims.items():
             last = self._last_claims.setdefault(component, {})
-            if claims.items() <= last.items():
-                continue  # in a large app, few components change at a time
-            for slot, claim in claims.items():
-                if isinstance(slot, int):  # daemons come and go with their workers
-                    former, last[slot] = last.get(slot, claim), claim
-                    if former.worker != claim.worker:
-                        moves[former.worker, claim.worker] += 1
+            if not isinstance(next(iter(claims), None), int):
+                continue  # daemons come and go with their workers
+            if last and claims != last:  # in a large app, few components change at a time
+                moves.update(
+                    (former.worker, claim.worker)
+                    for slot, claim in claims.items()
+                    if (former := last.get(slot, claim)) is not claim and former.worker != claim.worker
+                )
+            last.update(claims)
         self.events.extend(Event(time.time(), "moved", *pair, slots) for pair, slots in sorted(moves.items()))
 
 

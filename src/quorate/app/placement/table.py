@@ -16,8 +16,10 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
 
 from __future__ import annotations
 
+import functools
+from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -99,8 +101,13 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     then; see ``delivery/poison.py``."""
 
 
+_ComponentClaims: TypeAlias = tuple[dict[Slot, Claim], set[Slot]]
+"""The values of ``Table.claims`` and ``Table.vacated`` for one component."""
+
 _worker_decoder: Final = msgspec.json.Decoder(Worker)
 _declaration_decoder: Final = msgspec.json.Decoder(Declaration)
+_decode_plan: Final = functools.lru_cache(maxsize=16)(SlotMap.from_bytes)
+"""Components with the same number of slots usually have the same plan."""
 
 
 def component_key(component: str) -> str:
@@ -150,14 +157,21 @@ class Table:
         self.plans: dict[str, SlotMap] = {}
         self.plan_revisions: dict[str, int] = {}
         self.claims: dict[str, dict[Slot, Claim]] = {}
+        self.vacated: dict[str, set[Slot]] = {}
+        """The slots of each component whose claim this table has seen deleted, and not made again."""
+        self.claims_made = Counter[str]()
+        """A number for each worker that grows whenever it claims slots."""
         self.cordons: set[str] = set()
         self.drains: set[str] = set()
         self.certificates: dict[int, bytes] = {}
         self.placement_changes = 0
         """Number of changes of anything but claims."""
         self._plan_changes = 0
-        self._claims_by_key: dict[bytes, tuple[dict[Slot, Claim], Slot]] = {}
-        """The parsed key of each claim, cached because hundreds of claims change when a worker joins or dies."""
+        self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
+        self._slot_numbers: dict[bytes, int] = {}
+        """The parsed halves of the keys of claims, cached because thousands change when a worker joins or dies."""
+        self._last_claim, self._last_owner = Claim("", 0, 0), b""
+        """The slots that one transaction claims share this object."""
 
     @property
     def worker_changes(self) -> int:
@@ -195,13 +209,19 @@ class Table:
 
     def put(self, key: bytes, value: bytes, created: int | None, revision: int, session: int) -> None:
         """Add or update a row. ``created`` is its create revision, or None for an update of a known row."""
-        place = self._claims_by_key.get(key) or self._place_claim(key)
+        place = self._place_claim(key)
         if place is not None:
-            claims, slot = place
+            (claims, vacated), slot = place
+            vacated.discard(slot)
             if created is None:
                 previous = claims.get(slot)
                 created = previous.epoch if previous is not None else revision
-            claims[slot] = Claim(value.decode(), session, created)
+            claim = self._last_claim
+            if claim.epoch != created or claim.session != session or value != self._last_owner:
+                claim = Claim(value.decode(), session, created)
+                self._last_claim, self._last_owner = claim, value
+                self.claims_made[claim.worker] += 1
+            claims[slot] = claim
             return
         name = key.decode()
         self.placement_changes += 1
@@ -214,7 +234,7 @@ class Table:
         elif name.startswith(PLANS):
             component = name[len(PLANS) :]
             try:
-                self.plans[component] = SlotMap.from_bytes(value)
+                self.plans[component] = _decode_plan(value)
             except InvalidArgument:  # written by hand or by a later version: compute a new plan
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
@@ -241,9 +261,10 @@ class Table:
 
     def delete(self, key: bytes) -> None:
         """Remove a row."""
-        place = self._claims_by_key.get(key) or self._place_claim(key)
+        place = self._place_claim(key)
         if place is not None:
-            claims, slot = place
+            (claims, vacated), slot = place
+            vacated.add(slot)
             claims.pop(slot, None)
             return
         name = key.decode()
@@ -267,14 +288,20 @@ class Table:
         elif name.startswith(CERTIFICATES):
             self.certificates.pop(int(name[len(CERTIFICATES) :]), None)
 
-    def _place_claim(self, key: bytes) -> tuple[dict[Slot, Claim], Slot] | None:
+    def _place_claim(self, key: bytes) -> tuple[_ComponentClaims, Slot] | None:
         """Return the claims of a component and a slot, or None if this is not the key of a claim."""
-        if not key.startswith(_CLAIMS_PREFIX):
-            return None
+        folder, _, number = key.rpartition(b"/")
+        try:
+            return self._claims_by_folder[folder], self._slot_numbers[number]
+        except KeyError:
+            if not key.startswith(_CLAIMS_PREFIX):
+                return None
         component, _, text = key[len(_CLAIMS_PREFIX) :].decode().partition("/")
         slot = int(text) if text[:1] != "@" else text[1:]
-        place = self._claims_by_key[key] = (self.claims.setdefault(component, {}), slot)
-        return place
+        claims = self.claims.setdefault(component, {}), self.vacated.setdefault(component, set())
+        if isinstance(slot, int):
+            self._claims_by_folder[folder], self._slot_numbers[number] = claims, slot
+        return claims, slot
 
     def claim(self, component: str, slot: Slot) -> Claim | None:
         """Return the claim of a slot, or None if the slot has no owner."""
@@ -289,6 +316,6 @@ class Table:
             if not worker.leaving
             and worker.name not in self.drains
             and (offer := worker.offers.get(component)) is not None
-            and set(offer.where) <= set(worker.labels)
+            and (not offer.where or set(offer.where) <= set(worker.labels))
         ]
         return sorted(workers, key=lambda worker: (worker.joined, worker.name))

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, final
 
 import msgspec
 
 from quorate.aio import Client
+from quorate.api.watch import POLL_SECONDS, WatchedHistory
 from quorate.app.placement.table import LIVE, WORKERS, Table, Worker
 from quorate.errors import Compacted, InvalidArgument, QuorateError
-from quorate.store.views import EventKind
+from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["TableWatcher", "read_workers"]
 
 RETRY_SECONDS: Final = 0.2
+
+_UNREADABLE: Final = "ignored the key %r of the app, which cannot be read: %s"
+"""Such a row was written by hand, or by a later version."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -65,36 +69,39 @@ class TableWatcher:
         self.outdated_by = ""
         self.table.clear()
         for row in rows:
-            self._put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
+            try:
+                self.table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
+            except (ValueError, InvalidArgument) as error:  # noqa: PERF203
+                _log.warning(_UNREADABLE, row.key, error)
         self.table.revision = rows.revision
         self._wake()
 
-    def _put(self, key: bytes, value: bytes, created: int | None, revision: int, session: int) -> None:
-        try:
-            self.table.put(key, value, created, revision, session)
-        except (ValueError, InvalidArgument) as error:  # written by hand, or by a later version
-            _log.warning("ignored the key %r of the app, which cannot be read: %s", key, error)
-
-    def _delete(self, key: bytes) -> None:
-        try:
-            self.table.delete(key)
-        except ValueError as error:
-            _log.debug("ignored the deletion of the unreadable key %r: %s", key, error)
+    def _apply(self, events: Iterable[WatchEvent]) -> None:
+        table, skip, put = self.table, len(self._client._core.prefix), EventKind.PUT
+        for event in events:
+            key, revision = event.name[skip:], event.revision
+            try:
+                if event.kind is put:
+                    table.put(key, event.value, revision if event.version == 1 else None, revision, event.session)
+                else:
+                    table.delete(key)
+            except (ValueError, InvalidArgument) as error:
+                _log.log(logging.WARNING if event.kind is put else logging.DEBUG, _UNREADABLE, key, error)
+            if event.last_of_revision:
+                table.revision = revision
+                self._wake()
 
     async def _watch(self) -> None:
         while True:
+            # Every process sees two events for each slot that moves. Client.watch() would copy and await each one.
+            history = WatchedHistory(self._client._core, LIVE, True, self.table.revision)
             try:
-                async with self._client.watch(LIVE, prefix=True, revision=self.table.revision) as watch:
-                    async for event in watch:
-                        if event.kind is EventKind.PUT:
-                            created = event.revision if event.version == 1 else None
-                            self._put(event.key, event.value, created, event.revision, event.session)
-                        else:
-                            self._delete(event.key)
-                        if event.last_of_revision:
-                            self.table.revision = event.revision
-                            self._wake()
-            except Compacted:  # noqa: PERF203
+                while True:
+                    await self._client._runner.run(history.fetch(POLL_SECONDS))
+                    self._apply(history.events)
+                    history.events.clear()
+                    await asyncio.sleep(0)  # a backend may have the next page ready
+            except Compacted:
                 # This process was cut off for so long that the history has been compacted.
                 await self._read_again()
             except QuorateError as error:
