@@ -7,6 +7,7 @@ slot again.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import math
@@ -192,12 +193,15 @@ class Scheduler:
         if component not in self._reading:
             self._reading[component] = {}
             self._environment.tasks.start(self._read_slots(component))
-        parts = self._reading[component].setdefault(owned, {})
-        parts[part] = min(parts.get(part, since), since)
+        parts = self._reading[component].get(owned, {})
+        # A new object, by which _skip_empty() notices the request.
+        self._reading[component][owned] = {**parts, part: min(parts.get(part, since), since)}
 
     async def _read_slots(self, component: str) -> None:
-        slots, error = self._reading[component], None
+        slots, error, checked = self._reading[component], None, set[OwnedSlot]()
         while slots:
+            if not error and next(iter(slots)) not in checked:
+                checked = await self._skip_empty(slots)
             at_once = 1 if error else min(max(ALL_SLOTS_AT_ONCE // len(self._reading), 1), SLOTS_AT_ONCE)
             group = {owned: slots.pop(owned) for owned in list(itertools.islice(slots, at_once))}
             errors = await asyncio.gather(*itertools.starmap(self._read_or_keep, group.items()))
@@ -206,6 +210,22 @@ class Scheduler:
                 await asyncio.sleep(RETRY_SECONDS)
         del self._reading[component]
         self._dispatcher.wake()  # it may have room for items that it has dropped
+
+    async def _skip_empty(self, slots: dict[OwnedSlot, dict[Part, float]]) -> set[OwnedSlot]:
+        """Remove waiting slots that have no stored work, if the store can check many at once. Returns those checked."""
+        checked = set(slots)
+        find_empty = getattr(next(iter(slots)).state.storage.store, "slots_without_due", None)
+        if find_empty is None or len(slots) == 1:
+            return checked
+        requests = slots.copy()
+        with contextlib.suppress(Exception):  # the read of each slot reports the error, and is retried
+            for owned in requests:
+                await owned.state.take()
+            empty = await find_empty([owned.slot_id for owned in requests])
+            for owned, parts in requests.items():
+                if owned.slot_id in empty and slots[owned] is parts:  # a later request may be for a later commit
+                    del slots[owned]
+        return checked
 
     async def _read_or_keep(self, owned: OwnedSlot, parts: dict[Part, float]) -> Exception | None:
         """Read parts of a slot. If that fails, let them wait for the reader again, and return the error."""

@@ -220,6 +220,25 @@ class ClusterStore(BaseClusterStore):
         if later is not None:
             yield later
 
+    async def slots_without_due(self, slot_ids: Sequence[SlotId]) -> set[SlotId]:
+        """Return slots of one component for which :meth:`due` would yield nothing, as far as two reads can tell."""
+        if self._client.capabilities.service == "consul":  # it sends the whole range, whatever the limit is
+            return set()
+        without_reminders, without_others = await asyncio.gather(
+            self._slots_without_rows("reminders", slot_ids, DUE_PAGE_ROWS),
+            self._slots_without_rows("timed", slot_ids, FIRST_PAGE_ROWS),  # their values may be large
+        )
+        return without_reminders & without_others
+
+    async def _slots_without_rows(self, folder: str, slot_ids: Sequence[SlotId], limit: int) -> set[SlotId]:
+        slots = {_slot_prefix(folder, slot_id).encode(): slot_id for slot_id in slot_ids}
+        end = prefix_end(max(slots))
+        rows = await self._range(min(slots), end, limit)
+        if len(rows) == limit:
+            end = rows[-1].key
+        used = {b"/".join(row.key.split(b"/", 3)[:3]) + b"/" for row in rows}
+        return {slot_id for prefix, slot_id in slots.items() if prefix < end and prefix not in used}
+
     def due_erasures(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
         """Yield the reminders of ended runs that are due by ``until``, and some later ones with the earliest."""
         return self._read_due(_slot_prefix("reminders", slot_id).encode() + ERASURE, until)
