@@ -14,6 +14,7 @@ from app.support.fault_rig import until
 from quorate.app.admin import operations
 from quorate.app.core.records.slots import CLAIMS
 from quorate.app.core.records.wire import HandOver, Message, Reply
+from quorate.app.placement.membership import Membership
 from quorate.app.running import Running
 from quorate.app.runtime import host
 
@@ -119,3 +120,14 @@ def test_worker_refuses_slots_that_the_plan_gives_to_others(has_old_epoch: bool)
         assert claim.create_revision == epoch
 
     play(scenario)
+
+
+def test_joining_worker_does_not_try_names_that_its_table_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+    register, tried = Membership._register, []
+    monkeypatch.setattr(Membership, "_register", lambda *args: tried.append(args[2].name) or register(*args))
+
+    async def main() -> None:
+        async with quorate.aio.local() as client, app.run(client), app.run(client), app.run(client):
+            assert [name.rpartition("-")[2] for name in tried] == ["1", "2", "3"]
+
+    asyncio.run(asyncio.wait_for(main(), 60))

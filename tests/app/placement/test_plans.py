@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,6 +11,7 @@ from hypothesis import strategies as st
 from quorate.app.core.records.slots import Declaration, Offer, claim_key
 from quorate.app.placement.plan import RELEASES_MAX, Placer, next_plan
 from quorate.app.placement.table import Table, Worker
+from quorate.ring import SlotMap
 
 SLOTS = 64
 
@@ -209,3 +212,85 @@ def test_500_workers_agree_on_a_plan_and_a_lost_one_moves_its_slots_alone() -> N
     moved = [slot for slot in range(1024) if plan.owner(slot) != after.owner(slot)]
     assert moved == plan.slots_of("w1")
     assert max(after.counts().values()) == 3
+
+
+def before_hand_over(components: int) -> tuple[Table, dict[str, Declaration]]:
+    """Return a table in which w1 owns all slots, and whose plans give half of them to w2."""
+    names, table = [f"Part{number}" for number in range(components)], Table()
+    for worker in workers(2):
+        row = msgspec.structs.replace(worker, offers=dict.fromkeys(names, Offer(("add",), ())))
+        table.put(f"live/workers/{worker.name}".encode(), msgspec.json.encode(row), worker.joined, worker.joined, 7)
+    for name in names:
+        table.put(f"live/plans/{name}".encode(), SlotMap(["w1", "w2"], slots=SLOTS).to_bytes(), 11, 11, 0)
+        for slot in range(SLOTS):
+            table.put(claim_key(name, slot).encode(), b"w1", 10, 10, 7)
+    return table, dict.fromkeys(names, Declaration("sharded", SLOTS))
+
+
+def test_rounds_of_a_hand_over_keep_their_size() -> None:
+    table, declarations = before_hand_over(40)
+    held = {(name, slot) for name in declarations for slot in range(SLOTS)}
+    owner = Placer("w1", declarations, held)
+    for expected in [160] * 8, [80] * 16:
+        sizes = []
+        while releases := owner.decide(table, 0.0).releases:
+            sizes.append(len(releases))
+            held.difference_update(releases)
+        assert sizes == expected
+        table.put(b"live/drains/w1", b"1", 12, 12, 0)
+
+
+def test_waiting_worker_checks_only_components_in_which_it_may_claim(monkeypatch) -> None:
+    table, declarations = before_hand_over(40)
+    heir = Placer("w2", declarations, set())
+    assert heir.decide(table, 0.0).claims == []
+    monkeypatch.setattr(heir, "_missing", missing := Mock(wraps=heir._missing))
+    table.delete(b"live/claims/Part3/0")
+    table.delete(b"live/claims/Part7/63")
+    assert heir.decide(table, 0.0).claims == [[("Part7", 63)]]
+    assert missing.call_count == 1
+
+
+@given(st.lists(st.tuples(st.sampled_from(["w1", "w2", "delete", "hold", "release"]), st.integers(62, 63))))
+def test_placer_claims_what_a_new_placer_would_claim(steps: list[tuple[str, int]]) -> None:
+    (table, declarations), held = before_hand_over(1), set()
+    placer = Placer("w2", declarations, held)
+    for revision, (step, slot) in enumerate(steps, 20):
+        key = claim_key("Part0", slot).encode()
+        if step == "hold":
+            held.add(("Part0", slot))
+        elif step in table.workers:
+            table.put(key, step.encode(), revision, revision, 7)
+        else:
+            table.delete(key)
+            if step == "release":
+                held.discard(("Part0", slot))
+        assert placer.decide(table, 0.0).claims == Placer("w2", declarations, held).decide(table, 0.0).claims
+
+
+def test_slot_whose_release_the_table_has_missed_is_claimed_again() -> None:
+    table, held = table_of(*workers(1)), {("Cart", 0), ("Cart", 1)}
+    table.put(b"live/plans/Cart", SlotMap(["w1"], slots=2).to_bytes(), 11, 11, 0)
+    table.put(b"live/claims/Cart/0", b"w1", 10, 10, 7)
+    placer = Placer("w1", {"Cart": Declaration("sharded", 2)}, held)
+    assert placer.decide(table, 0.0).claims == []
+    held.remove(("Cart", 1))
+    assert placer.decide(table, 0.0).claims == [[("Cart", 1)]]
+
+
+def test_plan_is_not_written_again_while_its_write_may_be_in_flight() -> None:
+    table, placer = table_of(*workers(1)), Placer("w1", {"Cart": Declaration("sharded", SLOTS)}, set())
+    assert [len(placer.decide(table, now).plans) for now in (0.0, 0.01, 0.2, 0.4)] == [1, 0, 0, 1]
+
+
+def test_younger_worker_leaves_planning_to_an_older_one_that_is_at_work() -> None:
+    table, placer = table_of(*workers(3)), Placer("w2", {"Cart": Declaration("sharded", SLOTS)}, set())
+    placer.decide(table, 0.0)
+    table.put(b"live/plans/Cart", SlotMap(["w1", "w2"], slots=SLOTS).to_bytes(), 11, 11, 0)
+    assert [len(placer.decide(table, now).plans) for now in (0.2, 0.5, 0.7)] == [0, 0, 1]
+
+
+def test_components_with_the_same_plan_share_the_next_one() -> None:
+    plans = [next_plan("Cart", SLOTS, SlotMap(["w1"], slots=SLOTS, epoch=epoch), workers(2)) for epoch in (1, 1, 5)]
+    assert plans[0] is plans[1]
+    assert [plan.epoch for plan in plans] == [2, 2, 6]

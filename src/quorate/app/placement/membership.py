@@ -51,6 +51,8 @@ TOGETHER_SECONDS: Final = 0.001
 """How long a closed slot waits for others that are handed over with it."""
 PLAN_SECONDS: Final = 0.5
 """How long a worker waits for the plan that gives it the slots that are being handed over."""
+PLANNING_SECONDS: Final = 0.001
+"""How long a worker computes plans before it lets other tasks run."""
 RETRY_SECONDS: Final = 0.1
 REPORT_SECONDS: Final = 1.0
 """How long a worker waits for its successors before it logs the delay."""
@@ -178,6 +180,8 @@ class Membership:
         if not self.worker.name:
             for number in range(1, NAMES_MAX):
                 name = f"{self.worker.node}-{number}"
+                if name in self._watcher.table.workers:
+                    continue
                 if await self._register(session, msgspec.structs.replace(self.worker, name=name)):
                     return
             raise Rejected(f"{NAMES_MAX} workers run on {self.worker.node!r} already: give each a name of its own")
@@ -281,8 +285,11 @@ class Membership:
         placer = self._placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans)
         while session.alive:
             self._changed.clear()
-            while placer.prepare(self._watcher.table):
-                await asyncio.sleep(0)
+            pause_at = time.monotonic() + PLANNING_SECONDS
+            for _ in placer.prepare(self._watcher.table):
+                if time.monotonic() >= pause_at:
+                    await asyncio.sleep(0)
+                    pause_at = time.monotonic() + PLANNING_SECONDS
             decisions = placer.decide(self._watcher.table, time.monotonic())
             at_once = self._client.capabilities.transaction_operations
             for slot_ids in decisions.claims:

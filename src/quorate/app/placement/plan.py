@@ -10,13 +10,14 @@ The simulation in the tests carries out the same decisions over a real store.
 
 from __future__ import annotations
 
+import functools
 import heapq
 import itertools
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
-from quorate.app.core.records.slots import Claim, Declaration, Slot, SlotId
+from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import Table, Worker
 from quorate.ring import Member, Rendezvous, SlotMap
@@ -27,14 +28,18 @@ CLAIMS_MAX: Final = 128
 """Highest number of slots in one claiming transaction."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
-"""Highest number of slots that a worker hands over at a time: RELEASES_MAX, or this share of its slots if that is more.
-The worker serves the other slots meanwhile, and keeps them if nobody claims the released ones."""
+"""Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
+slots that it had when they began to move. The worker serves the other slots meanwhile, and keeps them if nobody claims
+the released ones."""
 JOIN_PAUSE_SECONDS: Final = 0.1
 """Pause between the join of a worker and the new plan, because several workers often start together."""
 BUSY_SECONDS: Final = 0.2
 """How often a worker checks whether the jobs in a slot that has to move have ended."""
 RANK_PAUSE_SECONDS: Final = 0.3
 """The oldest worker writes the plan. If it has not done so after this time, the second oldest writes it, and so on."""
+
+_Share: TypeAlias = tuple[str, float, str | None]
+"""The name, weight and zone of a ring member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +65,7 @@ class Decisions:
         self.wake_at = at if self.wake_at is None else min(self.wake_at, at)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Targets:
     """The slots that workers should own by the stored plan and the current workers. Valid for that plan and one
     value of ``Table.worker_changes``.
@@ -73,8 +78,19 @@ class Targets:
     stored: SlotMap | None
     plan: SlotMap | None
     candidates: list[Worker]
-    mine: set[SlotId]
+    mine: set[Slot]
     others: dict[SlotId, str]
+    all_owned_at: int | None = None
+    """This worker's ``Table.claims_made`` when no slot of ``mine`` was missing. None while one is."""
+
+
+@dataclass(slots=True)
+class _OutdatedPlan:
+    """When this worker found that the plan of a revision needs replacing, and when it may try that again."""
+
+    revision: int
+    since: float
+    retry_at: float
 
 
 def next_plan(
@@ -96,19 +112,28 @@ def next_plan(
     has_jobs = any(worker.offers[component].jobs for worker in candidates if component in worker.offers)
     if has_jobs:
         candidates = without_outdated(component, candidates, cordons)
-    wanted = sorted(_members(slots, stored, candidates, cordons), key=lambda member: member.name)
-    if not wanted:
+    shares = tuple(sorted(_shares(slots, stored, candidates, cordons)))
+    if not shares:
         return stored
-    if stored is None or stored.slots != slots:
-        plan = SlotMap(wanted, slots=slots)
-    elif sorted(stored.members, key=lambda member: member.name) == wanted:
-        plan = stored
-    else:
-        plan = stored.plan(wanted).after
+    plan = _rebalance(slots, stored, 0 if stored is None else stored.epoch, shares) or stored
+    assert plan is not None, "only a stored plan can still fit"
     return place_jobs(component, plan, candidates) if has_jobs else plan
 
 
-def _members(slots: int, stored: SlotMap | None, candidates: list[Worker], cordons: Container[str]) -> Iterator[Member]:
+@functools.lru_cache(maxsize=16)
+def _rebalance(slots: int, stored: SlotMap | None, epoch: int, shares: tuple[_Share, ...]) -> SlotMap | None:
+    """Return the plan for these members, or None if ``stored`` still fits.
+
+    Cached, because most components have the same plan and workers. ``epoch`` is a part of the cache key: plans that
+    differ only in their epoch are equal.
+    """
+    members = [Member(*share) for share in shares]
+    if stored is None or stored.slots != slots:
+        return SlotMap(members, slots=slots)
+    return None if sorted(stored.members, key=lambda member: member.name) == members else stored.plan(members).after
+
+
+def _shares(slots: int, stored: SlotMap | None, candidates: list[Worker], cordons: Container[str]) -> Iterator[_Share]:
     """Yield the workers as ring members. The weight of a cordoned worker is such that it keeps exactly its slots."""
     cordoned = {worker.name for worker in candidates if worker.node in cordons}
     held = {} if stored is None or not cordoned else stored.counts()
@@ -118,9 +143,17 @@ def _members(slots: int, stored: SlotMap | None, candidates: list[Worker], cordo
         if worker.name not in cordoned:
             share = (slots - kept) / total if kept else 1.0
             if share:
-                yield Member(worker.name, worker.weight * share, worker.zone)
+                yield worker.name, worker.weight * share, worker.zone
         elif held.get(worker.name):
-            yield Member(worker.name, float(held[worker.name]), worker.zone)
+            yield worker.name, float(held[worker.name]), worker.zone
+
+
+def _planned_slots(stored: SlotMap, plan: SlotMap, candidates: Container[str | None], name: str) -> list[int]:
+    """Return the slots that a worker should own. Where the stored plan names no candidate, the next one applies."""
+    slots = stored.slots_of(name) if name in candidates and name in stored.names else []
+    if name in plan.names:
+        slots += [slot for slot in plan.slots_of(name) if stored.owner(slot) not in candidates]
+    return [slot for slot in slots if slot < plan.slots]
 
 
 def has_successor(
@@ -166,7 +199,9 @@ class Placer:
         self.claiming: set[SlotId] = set()
         self.releasing: set[SlotId] = set()
         self._cached_targets: dict[str, Targets] = {}
-        self._outdated_since: dict[str, float] = {}
+        self._prepared_changes = -1
+        self._outdated: dict[str, _OutdatedPlan] = {}
+        self._held_before_moves = 0
 
     def decide(self, table: Table, now: float) -> Decisions:
         """Return the decisions for all components that this worker hosts."""
@@ -175,8 +210,9 @@ class Placer:
         if me is None:
             return decisions
         free: list[SlotId] = []
-        movable = []
-        room = max(RELEASES_MAX, int(len(self.held) * RELEASED_SHARE)) - len(self.releasing)
+        movable, claims_made = [], table.claims_made[self.name]
+        self._held_before_moves = max(self._held_before_moves, len(self.held))
+        room = max(RELEASES_MAX, int(self._held_before_moves * RELEASED_SHARE)) - len(self.releasing)
         for component, declaration in self.declarations.items():
             if declaration.kind not in ("sharded", "singleton"):
                 free += self._daemon(component, declaration, table, me, decisions)
@@ -185,32 +221,38 @@ class Placer:
             if targets.plan is None or not targets.candidates:
                 continue
             if targets.plan is targets.stored:
-                self._outdated_since.pop(component, None)
+                self._outdated.pop(component, None)
             else:
                 self._write_plan(component, targets, table, now, decisions)
-            claims = table.claims.get(component, {})
-            if missing := targets.mine.difference(self.held):  # fast, because it runs after each change of the table
-                free += self._claimable(missing, claims)
-            unowned = declaration.slots - len(claims)  # they are being handed over
-            if targets.others and room > unowned:
+            if targets.all_owned_at != claims_made or not targets.mine.isdisjoint(table.vacated.get(component, ())):
+                missing = self._missing(component, targets, table)
+                targets.all_owned_at = None if missing else claims_made
+                free += filter(self._is_idle, missing)
+            if not targets.others:
+                continue
+            unowned = declaration.slots - len(table.claims.get(component, ()))  # they are being handed over
+            if room > unowned:
                 movable.append(itertools.islice(self._movable(targets, decisions, now), room - unowned))
         moves = itertools.islice(heapq.merge(*movable, key=self._turn), max(room - len(decisions.releases), 0))
         decisions.releases += (slot_id for slot_id, _ in moves)
         free += self._adopt(table, decisions)
         decisions.claims = [free[at : at + CLAIMS_MAX] for at in range(0, len(free), CLAIMS_MAX)]
         del decisions.releases[max(room, 0) :]
+        if not (decisions.releases or self.releasing):
+            self._held_before_moves = 0
         return decisions
 
-    def prepare(self, table: Table) -> bool:
-        """Precompute one component's targets for the next decisions. Returns False if there is no more to prepare.
+    def prepare(self, table: Table) -> Iterator[None]:
+        """Precompute the targets for the next decisions, and yield after each component.
 
-        Planning 1,024 slots takes about a millisecond, and other tasks can run between the parts.
+        Planning 1,024 slots can take a millisecond, and other tasks can run between the parts.
         """
-        for component, declaration in self.declarations.items():
-            if declaration.kind == "sharded" and self._valid_targets(component, table) is None:
-                self._targets(component, declaration, table)
-                return True
-        return False
+        while self._prepared_changes != table.placement_changes:
+            self._prepared_changes = table.placement_changes
+            for component, declaration in self.declarations.items():
+                if declaration.kind == "sharded" and self._valid_targets(component, table) is None:
+                    self._targets(component, declaration, table)
+                    yield
 
     def is_expected(self, slot_id: SlotId, table: Table) -> bool:
         """Return whether this worker should own a sharded slot, and does not own or claim it yet."""
@@ -218,19 +260,20 @@ class Placer:
         declaration = self.declarations.get(component)
         if declaration is None or not self._is_idle(slot_id):
             return False
-        return slot_id in self._targets(component, declaration, table).mine
+        return slot_id[1] in self._targets(component, declaration, table).mine
 
     def next_owner(self, slot_id: SlotId) -> str:
         """Return the worker that should own a sharded slot of this worker, or "" if it is not known."""
         targets = self._cached_targets.get(slot_id[0])
         return "" if targets is None else targets.others.get(slot_id, "")
 
-    def _claimable(self, slot_ids: set[SlotId], claims: Mapping[Slot, Claim]) -> list[SlotId]:
-        """Return the slots without an owner. A claim of this worker whose outcome was never learned is made again."""
+    def _missing(self, component: str, targets: Targets, table: Table) -> list[SlotId]:
+        """Return the planned slots with no claim, or with one of this worker whose outcome was never learned."""
+        claims = table.claims.get(component, {})
         return sorted([
-            slot_id
-            for slot_id in slot_ids
-            if ((claim := claims.get(slot_id[1])) is None or claim.worker == self.name) and self._is_idle(slot_id)
+            (component, slot)
+            for slot in targets.mine
+            if (claim := claims.get(slot)) is None or (claim.worker == self.name and (component, slot) not in self.held)
         ])  # fmt: skip
 
     def _movable(self, targets: Targets, decisions: Decisions, now: float) -> Iterator[tuple[SlotId, str]]:
@@ -266,36 +309,40 @@ class Placer:
         candidates = table.candidates(component)
         plan = next_plan(component, declaration.slots, stored, candidates, table.cordons)
         names = {worker.name for worker in candidates}
-        mine: set[SlotId] = set()
+        mine: set[Slot] = set()
         others: dict[SlotId, str] = {}
         if stored is not None and plan is not None:
-            for slot in range(declaration.slots):
-                owner = stored.owner(slot)
-                is_planned = owner in names
-                if not is_planned:
-                    owner = plan.owner(slot)  # its planned owner is gone, so the next plan applies already
-                if owner == self.name:
-                    mine.add((component, slot))
-                elif (is_planned or self.name not in names) and not self._is_idle((component, slot)):
-                    # A plan that is not stored yet takes no slot from a worker that stays.
-                    others[component, slot] = owner or ""
+            mine.update(_planned_slots(stored, plan, names, self.name))
+            for slot in sorted(self._present_slots(component, declaration.slots) - mine):
+                if (owner := stored.owner(slot)) in names:
+                    others[component, slot] = owner
+                elif self.name not in names:  # a plan that is not stored yet takes no slot from a worker that stays
+                    others[component, slot] = plan.owner(slot) or ""
         others = dict(sorted(others.items(), key=self._turn))
         cached = Targets(table.worker_changes, stored, plan, candidates, mine, others)
         self._cached_targets[component] = cached
         return cached
 
+    def _present_slots(self, component: str, slots: int) -> set[int]:
+        """Return the slots of a component that this worker holds, claims or releases."""
+        groups = filter(None, (self.held, self.claiming, self.releasing))
+        return {slot for group in groups for slot in range(slots) if (component, slot) in group}
+
     def _write_plan(self, component: str, targets: Targets, table: Table, now: float, decisions: Decisions) -> None:
         """Add the next plan to the decisions if it is this worker's turn to write it."""
-        since = self._outdated_since.setdefault(component, now)
+        revision, outdated = table.plan_revisions.get(component, 0), self._outdated.get(component)
+        if outdated is None or outdated.revision != revision:  # a new plan shows that its writer is at work
+            outdated = self._outdated[component] = _OutdatedPlan(revision, now, now)
         names = [worker.name for worker in targets.candidates]
         if self.name not in names or targets.plan is None:
             return
-        at = since + names.index(self.name) * RANK_PAUSE_SECONDS
+        at = outdated.since + names.index(self.name) * RANK_PAUSE_SECONDS
         if targets.stored is not None and set(names).issuperset(targets.stored.names):
             at += JOIN_PAUSE_SECONDS
+        at = max(at, outdated.retry_at)
         if now >= at:
-            decisions.plans.append(PlanWrite(component, targets.plan, table.plan_revisions.get(component, 0)))
-            at = now + RANK_PAUSE_SECONDS  # to try again if the write is refused or lost
+            decisions.plans.append(PlanWrite(component, targets.plan, revision))
+            at = outdated.retry_at = now + RANK_PAUSE_SECONDS  # to try again if the write is refused or lost
         decisions.wake(at)
 
     def _is_idle(self, slot_id: SlotId) -> bool:
