@@ -173,7 +173,7 @@ class Result:
         return ResultFlag.MORE in self.flags
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class WatchEvent:
     """One change. ``value`` is the new value, or the last one of a deleted key. Permit events have token and holder.
 

@@ -12,7 +12,7 @@ import itertools
 import logging
 import math
 from collections.abc import Iterable
-from typing import Final, Protocol, TypeAlias, final
+from typing import Any, Final, Protocol, TypeAlias, final
 
 from quorate.app.core.records.runs import ERASURE, is_for_next_owner
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
@@ -214,14 +214,14 @@ class Scheduler:
     async def _skip_empty(self, slots: dict[OwnedSlot, dict[Part, float]]) -> set[OwnedSlot]:
         """Remove waiting slots that have no stored work, if the store can check many at once. Returns those checked."""
         checked = set(slots)
-        find_empty = getattr(next(iter(slots)).state.storage.store, "slots_without_due", None)
-        if find_empty is None or len(slots) == 1:
+        store: Any = next(iter(slots)).state.storage.store
+        if len(slots) == 1 or not hasattr(type(store), "slots_without_due"):  # a wrapper may have its own due()
             return checked
         requests = slots.copy()
         with contextlib.suppress(Exception):  # the read of each slot reports the error, and is retried
             for owned in requests:
                 await owned.state.take()
-            empty = await find_empty([owned.slot_id for owned in requests])
+            empty = await store.slots_without_due([owned.slot_id for owned in requests])
             for owned, parts in requests.items():
                 if owned.slot_id in empty and slots[owned] is parts:  # a later request may be for a later commit
                     del slots[owned]
