@@ -16,7 +16,7 @@ import pytest
 import quorate
 import quorate.aio
 from quorate import op
-from quorate.client.flow import Flow, run
+from quorate.client.flow import Flow, Pause, run
 from quorate.client.native import NativeBackend
 from quorate.client.runner import AsyncRunner
 from quorate.engine._engine import PendingReply
@@ -95,6 +95,32 @@ def test_tasks_keep_their_identity_and_context_variables(node: quorate.Node, deb
     async def main() -> None:
         async with connect(node) as client:
             await asyncio.gather(*(work(client, number) for number in range(600)))
+
+    asyncio.run(main(), debug=debug)
+
+
+@pytest.mark.parametrize("debug", [False, True])
+def test_flow_without_a_task_keeps_its_variables_and_ends_with_its_client(node: quorate.Node, debug: bool) -> None:
+    variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable")
+
+    def flow(backend: Any, seen: asyncio.Queue[Any]) -> Flow[None]:
+        yield Pause(0.0)
+        row = yield from backend.get(b"launched", False, LONG)
+        seen.put_nowait((row.value, variable.get()))
+        try:
+            yield next(backend.events(b"never", b"never\0", row.mod_revision, False, LONG))
+        except quorate.QuorateError:
+            seen.put_nowait(("closed", variable.get()))
+
+    async def main() -> None:
+        seen = asyncio.Queue[Any]()
+        async with connect(node) as client:
+            await client.put("launched", b"1")
+            variable.set("at the launch")
+            client._runner.launch(flow(client._core.backend, seen))
+            variable.set("later")
+            assert await seen.get() == (b"1", "at the launch")
+        assert await seen.get() == ("closed", "at the launch")
 
     asyncio.run(main(), debug=debug)
 

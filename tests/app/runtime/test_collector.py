@@ -65,7 +65,7 @@ async def test_calls_of_active_keys_leave_nothing_for_the_collector(has_waited):
         await asyncio.sleep(0)  # until then the loop holds the gathered tasks
         return len(gc.get_objects())
 
-    async with quorate.aio.local() as client, app.run(client):  # the store of run_app keeps Python objects
+    async with run_app(app):
         await tracked_after_calls(1)
         gc.collect()
         gc.disable()  # a collection would stop tracking the tuples that it has had to visit

@@ -1,6 +1,7 @@
 """What a run costs in requests, tasks, commits, rows and memory, from its start to its erasure."""
 
 import asyncio
+import sys
 import tracemalloc
 
 import pytest
@@ -57,6 +58,31 @@ async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(worl
     assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
     assert (requests_of(world) - before, len(commits)) == (1, 4)
     await until(lambda: [activation.key for activation in world.rig.running.host.activations()], [b"first"])
+
+
+@in_world
+async def test_usual_run_needs_none_of_the_driver_in_python(world, patient_answers):
+    await world.run(three_steps, "first")
+    modules, world.scripts["run"] = set(), three_steps
+    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals.get("__name__")))
+    try:
+        assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
+    finally:
+        sys.setprofile(None)
+    parts = ["component", "driver", "open_steps", "attempts", "waits", "patches"]
+    assert [part for part in parts if f"quorate.app.workflows.{part}" in modules] == ["component"]
+
+
+@in_world
+async def test_run_has_its_own_hooks_for_generators_and_restores_those_of_the_worker(world):
+    async def script(self, input):
+        await self.do("a")
+        inside.append(sys.get_asyncgen_hooks())
+
+    before, inside = sys.get_asyncgen_hooks(), []
+    await world.run(script)
+    assert (sys.get_asyncgen_hooks(), inside[0].firstiter) == (before, None)
+    assert inside[0].finalizer not in (None, before.finalizer)
 
 
 @in_world
