@@ -1,4 +1,4 @@
-"""The compiled path of a workflow's step under pytest-benchmark; `python -m bench workflows` measures whole runs.
+"""The compiled path of a run under pytest-benchmark; `python -m bench workflows` measures it beside other systems.
 
 pytest bench/test_runs.py --benchmark-only
 """
@@ -6,13 +6,19 @@ pytest bench/test_runs.py --benchmark-only
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 from typing import Any
 
 import msgspec
+import pytest
 
+import quorate.aio
 import quorate.app as q
-from quorate.app.core._core import digest_of_scalars, pack_step
+from quorate.app.core._core import digest_of_scalars, entry_row, pack_step
 from quorate.app.core.records.runs import INPUT, JournalEntry, RunRecord
+from quorate.app.state.indexer import Indexer
+from quorate.app.state.store import Address
 from quorate.app.workflows.checking import offline_runtime
 from quorate.app.workflows.loop import RunLoop
 from quorate.app.workflows.replay import Replay
@@ -27,6 +33,16 @@ class Count(q.Workflow[None, None]):
     async def run(self, input: None) -> None:
         for number in range(STEPS):
             await self.echo(number)
+
+    @q.step
+    async def echo(self, number: int) -> int:
+        return number
+
+
+@app.workflow
+class Short(q.Workflow[int, int]):
+    async def run(self, steps: int) -> int:
+        return len([await self.echo(number) for number in range(steps)])
 
     @q.step
     async def echo(self, number: int) -> int:
@@ -76,3 +92,31 @@ def test_replay_1000_steps(benchmark: Any) -> None:
         benchmark(replay)
 
     asyncio.run(measure())
+
+
+def test_name_the_row_of_a_reminder(benchmark: Any) -> None:
+    row = benchmark(entry_row, Address("Count", 17, b"order-17"), "reminder", b"quorate.timer")
+    assert row == b"reminders/Count/17/quorate.timer/order-17"
+
+
+def test_index_the_record_of_a_run(benchmark: Any) -> None:
+    record = RunRecord("0" * 24, version=2, status="running", started=1.0, digest=b"", epoch=1)
+    benchmark(Indexer(Count.__quorate__).check, 1, (msgspec.Raw(msgspec.msgpack.encode(record)),), "run", record)
+
+
+@pytest.mark.parametrize("steps", [0, 3, 10])
+def test_drive_64_runs_with_an_embedded_node(benchmark: Any, steps: int) -> None:
+    async def start() -> None:
+        client = await stack.enter_async_context(quorate.aio.local())
+        await stack.enter_async_context(app.run(client, ttl=600))
+
+    async def execute() -> list[int]:
+        return await asyncio.gather(*(Short.at(str(next(ids)), timeout=60).execute(steps) for _ in range(64)))
+
+    ids, stack = itertools.count(), contextlib.AsyncExitStack()
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(start())
+        try:
+            assert benchmark(lambda: loop.run_until_complete(execute())) == [steps] * 64
+        finally:
+            loop.run_until_complete(stack.aclose())

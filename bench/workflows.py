@@ -1,6 +1,7 @@
 """Workflows of trivial steps, next to Restate, DBOS and Temporal's development server: `python -m bench workflows`.
 
 Each system runs alone, in a private network (`unshare`, `ip`) and without telemetry, in the fastest of its styles.
+Each round starts all systems anew, one after the other. A ratio is the median of the rounds' own ratios.
 
     --restate PROGRAM     npm: @restatedev/restate-server, and `pip install restate-sdk granian uvloop`
     --temporal PROGRAM    conda-forge: temporalio-cli, and `pip install temporalio`
@@ -31,6 +32,7 @@ from peers.private_network import isolate_network
 STEPS = (1, 3, 10)
 CALLERS = 64
 HELD_RUNS = 16
+STYLE_TRIALS = 3
 
 
 class Result(NamedTuple):
@@ -82,48 +84,54 @@ async def measure(name: str, program: str, options: argparse.Namespace) -> Resul
             styles, figures = {}, {}
             for callers in 1, CALLERS:
                 trials = dict.fromkeys(system.styles, 0.0)
-                for _ in range(options.rounds):  # in turns, because the first style would meet a cold system
+                for _ in range(STYLE_TRIALS):  # in turns, because the first style would meet a cold system
                     for style, run in system.styles.items():
                         await load(run, 1, callers, 0.1)  # opens connections
                         trials[style] = max(trials[style], (await load(run, 3, callers, options.seconds / 3))[0])
                 styles[callers] = max(trials, key=trials.__getitem__)
                 for steps in STEPS:
-                    run = system.styles[styles[callers]]
-                    rounds = [await load(run, steps, callers, options.seconds) for _ in range(options.rounds)]
-                    figures[callers, steps] = [statistics.median(column) for column in zip(*rounds, strict=True)]
+                    figures[callers, steps] = await load(
+                        system.styles[styles[callers]], steps, callers, options.seconds
+                    )
             rates = {steps: figures[CALLERS, steps][0] for steps in STEPS}
             milliseconds = {steps: figures[1, steps][1] for steps in STEPS}
             return Result(system, styles, rates, milliseconds, await recover(system, Path(folder)))
 
 
-def print_results(results: list[Result]) -> None:
-    def row(label: str, values: list[float], form: str, is_rate: bool = False) -> None:
-        ours, *peers = values
-        ratio = f"{ours / (max if is_rate else min)(peers):.2f}" if peers else "–"
-        print(f"| {label} | {' | '.join(format(value, form) for value in values)} | {ratio} |")
+def print_results(rounds: list[list[Result]]) -> None:
+    def row(label: str, values: list[list[float]], form: str, is_rate: bool = False) -> None:
+        ratios = [ours / (max if is_rate else min)(peers) for ours, *peers in values if peers]
+        ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})" if ratios else "–"
+        medians = [format(statistics.median(column), form) for column in zip(*values, strict=True)]
+        print(f"| {label} | {' | '.join(medians)} | {ratio} |")
 
-    print(f"| | {' | '.join(result.system.name for result in results)} | Quorate / best peer |")
-    print(f"|---|{'---:|' * (len(results) + 1)}")
+    print(f"| | {' | '.join(result.system.name for result in rounds[0])} | Quorate / best peer |")
+    print(f"|---|{'---:|' * (len(rounds[0]) + 1)}")
     names = {steps: f"{steps} step{'s' * (steps > 1)}" for steps in STEPS}
     for steps, name in names.items():
-        row(f"{name}, {CALLERS} callers, runs a second", [result.rates[steps] for result in results], ",.0f", True)
+        rates = [[result.rates[steps] for result in results] for results in rounds]
+        row(f"{name}, {CALLERS} callers, runs a second", rates, ",.0f", True)
     for steps, name in names.items():
-        row(f"{name}, one caller, median ms", [result.milliseconds[steps] for result in results], ".1f")
-    row("worker killed → its runs continue, ms", [1e3 * result.recovery_seconds for result in results], ",.0f")
+        times = [[result.milliseconds[steps] for result in results] for results in rounds]
+        row(f"{name}, one caller, median ms", times, ".1f")
+    times = [[1e3 * result.recovery_seconds for result in results] for results in rounds]
+    row("worker killed → its runs continue, ms", times, ",.0f")
     print(f"\n| | style for one caller / {CALLERS} | what is synced | after the kill |\n|---|---|---|---|")
-    for system, styles, *_ in results:
-        print(f"| {system.name} | {' / '.join(dict.fromkeys(styles.values()))} | {system.syncs} | {system.recovery} |")
+    for results in zip(*rounds, strict=True):
+        system = results[0].system
+        styles = [statistics.mode(result.styles[callers] for result in results) for callers in (1, CALLERS)]
+        print(f"| {system.name} | {' / '.join(dict.fromkeys(styles))} | {system.syncs} | {system.recovery} |")
     print(flush=True)
 
 
 def main() -> None:
-    parts = ["peers", "sustained", "waiting", "long", "large"]
+    parts = ["peers", "sustained", "waiting", "long", "large", "commits"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
     parser.add_argument("--dbos", action="store_const", const="dbos")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.5, help="length of each measurement")
     parser.add_argument("--minutes", type=float, default=5.0, help="length of the sustained load")
     parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
@@ -138,7 +146,8 @@ def main() -> None:
     with contextlib.suppress(ImportError):
         run = importlib.import_module("uvloop").run
     if "peers" in options.only:
-        print_results([run(measure(name, program, options)) for name, program in ({"quorate": ""} | peers).items()])
+        systems = ({"quorate": ""} | peers).items()
+        print_results([[run(measure(*system, options)) for system in systems] for _ in range(options.rounds)])
     if "sustained" in options.only:
         erasing = {"quorate": ""} | {name: program for name, program in peers.items() if name == "restate"}
         run(importlib.import_module("peers.durable.lasting").print_sustained(erasing, options.minutes, rate_of))
@@ -148,6 +157,8 @@ def main() -> None:
         run(importlib.import_module("peers.durable.scale").print_long_run())
     if "large" in options.only:
         run(importlib.import_module("peers.durable.lasting").print_large_runs())
+    if "commits" in options.only:
+        run(importlib.import_module("peers.durable.commits").print_commits(load))
 
 
 if __name__ == "__main__":

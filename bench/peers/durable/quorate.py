@@ -90,6 +90,15 @@ class Wide(q.Workflow[tuple[str, int], int]):
         return sum(await asyncio.gather(*(Count.at(f"{self.id}-{n}").execute(1) for n in range(count))))
 
 
+@app.sharded(slots=1)
+class Commits(q.Component[str]):
+    @q.call
+    async def count(self, steps: int) -> int:
+        for total in range(steps + 1):
+            await self.state.put(total)
+        return steps
+
+
 def worker(url: str, store: str = "cluster") -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
     options = f"--url={url}", f"--store={store}", "--log-level=error"
     return python("quorate", "app", "run", "peers.durable.quorate:app", *options)
