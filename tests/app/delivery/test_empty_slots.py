@@ -39,7 +39,7 @@ async def test_scheduler_skips_only_slots_that_are_known_to_be_empty(trouble, ex
             scheduler.read(slots[3], None)
         return set(slot_ids) - {("Cart", 7)}
 
-    store = SimpleNamespace(slots_without_due=AsyncMock(side_effect=slots_without_due))
+    store = type("Store", (), {"slots_without_due": AsyncMock(side_effect=slots_without_due)})()
     state = SimpleNamespace(take=AsyncMock(), storage=SimpleNamespace(store=store))
     slots = [Mock(slot_id=slot_id, closing=False, state=state) for slot_id in SLOT_IDS]
     scheduler = Scheduler(Mock(tasks=Tasks()), Mock())
