@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import msgspec
+
 import quorate.aio
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from quorate.api import op
 from quorate.api.watch import WatchedHistory
 from quorate.app.core.records.slots import Claim, claim_key
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import WORKERS, Table, Worker
 from quorate.app.placement.watcher import TableWatcher
 
 
@@ -39,3 +41,16 @@ async def test_listeners_see_each_revision_whole_and_no_event_is_copied(monkeypa
         await until(lambda: watcher.table.revision == deleted.revision)
         assert sizes == [100, 40]
         await watcher.stop()
+
+
+def test_workers_that_have_left_leave_nothing_in_the_table() -> None:
+    table = Table()
+    for revision in range(1, 20):
+        name = f"pod-{revision}"
+        rows = {WORKERS + name: msgspec.json.encode(Worker(name, "127.0.0.1:1", name))}
+        rows |= dict.fromkeys([claim_key("Cart", 0), claim_key("Metrics", name)], name.encode())
+        for key, value in rows.items():
+            table.put(key.encode(), value, revision, revision, revision)
+        for key in rows:
+            table.delete(key.encode())
+    assert (table.vacated, table.claims_made) == ({"Cart": {0}, "Metrics": set()}, {})

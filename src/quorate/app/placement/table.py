@@ -158,9 +158,9 @@ class Table:
         self.plan_revisions: dict[str, int] = {}
         self.claims: dict[str, dict[Slot, Claim]] = {}
         self.vacated: dict[str, set[Slot]] = {}
-        """The slots of each component whose claim this table has seen deleted, and not made again."""
+        """The numbered slots of each component whose claim this table has seen deleted, and not made again."""
         self.claims_made = Counter[str]()
-        """A number for each worker that grows whenever it claims slots."""
+        """A number for each worker that grows whenever it claims slots, until it leaves."""
         self.cordons: set[str] = set()
         self.drains: set[str] = set()
         self.certificates: dict[int, bytes] = {}
@@ -264,13 +264,15 @@ class Table:
         place = self._place_claim(key)
         if place is not None:
             (claims, vacated), slot = place
-            vacated.add(slot)
+            if isinstance(slot, int):  # the names of daemons' slots may never come back
+                vacated.add(slot)
             claims.pop(slot, None)
             return
         name = key.decode()
         self.placement_changes += 1
         if name.startswith(WORKERS):
             self.workers.pop(name[len(WORKERS) :], None)
+            self.claims_made.pop(name[len(WORKERS) :], None)
         elif name.startswith(PLANS):
             self.plans.pop(name[len(PLANS) :], None)
             self.plan_revisions.pop(name[len(PLANS) :], None)
