@@ -272,15 +272,18 @@ async def test_receiver_that_cannot_be_activated_is_tried_by_one_message_at_a_ti
     @rig.app.sharded(slots=1)
     class Broken(Receiver):
         async def on_activate(self) -> None:
-            attempts.append(self.key)
+            attempts.append(len(items_in(rig, "starting", "running")))
             if is_broken:
                 raise ConnectionError("the database is down")
             await super().on_activate()
 
     await rig.start(tapped=True)
     await post_from_many(sender, 50, "Broken", "a")
-    await until(lambda: len(attempts) >= 4)
-    assert len(items_in(rig, "starting", "running")) <= 1
+    # A whole window of messages may start before the first failure, and each of them may cause an attempt.
+    await until(lambda: len(attempts) >= 2 and not items_in(rig, "starting", "running"))
+    attempts.clear()
+    await until(lambda: len(attempts) >= 2)
+    assert set(attempts) == {1}
 
     async def errors():
         return {line["error"] for line in (await rig.status())["failing"] if line["action"] == "send to Broken 'a'"}
