@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import itertools
+from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
 import pytest
@@ -23,6 +24,10 @@ class Plain(q.Component[str]):
         total = await self.state.get(int, default=0) + amount
         await self.state.put(total)
         return total
+
+    @q.stream
+    async def ticks(self) -> AsyncIterator[int]:
+        yield 1
 
 
 async def start(rig, before_load=None, *, remote=True, **options):
@@ -82,6 +87,29 @@ async def test_load_that_hangs_ends_with_the_deadline_of_its_call(rig):
     gate.open()
     assert await Cell.at("a", timeout=PATIENCE).add(10) in (10, 11)  # the last attempt may still have been running
     await until(lambda: rig.worker.host.storage.window.requests, 0)
+
+
+@rigged
+async def test_load_that_hangs_ends_although_its_call_was_canceled_before_its_start(rig, monkeypatch):
+    monkeypatch.setattr("quorate.app.core._core.UNUSED_PRELOAD_SECONDS", 0.01)
+    gate = Gate()
+    Cell, _ = await start(rig, gate.wait)
+    call = asyncio.ensure_future(Cell.at("a", timeout=25).add(1))
+    await gate.reached()
+    call.cancel()
+    await until(lambda: (gate.cancellations, rig.worker.host.storage.window.requests), (1, 0))
+
+
+@rigged
+async def test_stream_does_not_wait_for_the_head_of_a_patient_call(rig, monkeypatch):
+    monkeypatch.setattr("quorate.app.core._core.PRELOAD_SECONDS_MAX", 10 * PATIENCE)
+    gate = Gate()
+    Cell, _ = await start(rig, gate.wait)
+    call = asyncio.ensure_future(Cell.at("a", timeout=1000 * PATIENCE).add(1))
+    await gate.reached()
+    assert [tick async for tick in Cell.at("a", timeout=PATIENCE).ticks()] == [1]
+    gate.open()
+    assert await call == 1
 
 
 @pytest.mark.parametrize("is_late", [False, True])

@@ -34,6 +34,11 @@ cdef class Deadlines:
         if argument in self._waiting:
             self.add(at, self._waiting[argument][1], argument)
 
+    cdef hasten(self, object argument, double at):
+        """Move the deadline of an argument, unless it is earlier."""
+        if (waiting := self._waiting.get(argument)) is not None and at < <double>waiting[0]:
+            self.add(at, waiting[1], argument)
+
     cpdef remove(self, argument):
         """Remove the deadline of an argument, if it has one."""
         self._waiting.pop(argument, None)

@@ -10,12 +10,19 @@ cpdef enum:
 cdef double FLOOD_PART = FLOOD_SHARE
 cdef double MESSAGE_SHARE = 0.25  # while calls wait, messages get this part of the time that the calls take,
 cdef double MESSAGE_CREDIT_SECONDS = 0.1  # and may save up this much
-cdef double PRELOAD_SHARE = 0.04  # after this part of its time, a call starts without its head, to have its deadline
-cdef double PRELOAD_SECONDS_MAX = 1.0  # watched; and after this wait at the latest
+cdef double PRELOAD_SHARE = 0.04  # after this part of its time, a call starts without its head, so that it can time out
 cdef double PRELOAD_TIMEOUT_MIN = 0.5  # a call with less time starts at once, or it might not start at all
 cdef double RESUMED_SECONDS_MIN = 0.0005  # a method that needs less of the loop after its first wait claims none
 
+PRELOAD_SECONDS_MAX = 1.0  # the longest wait of a call for its head before it starts
+UNUSED_PRELOAD_SECONDS = 5.0  # how long a load that no call has taken over keeps its room in the store
 MESSAGE_WAIT_SECONDS = 1.0  # after this wait, a message that is owed its share overtakes earlier calls
+
+
+cdef inline double preload_seconds(BaseInvocation invocation) except? -1:
+    if invocation.is_stream:  # it takes no turn
+        return 0.0
+    return min((invocation.start_by - invocation.arrived_at) * PRELOAD_SHARE, <double>PRELOAD_SECONDS_MAX)
 
 
 cdef class BaseActivation:
@@ -72,6 +79,8 @@ cdef class BaseActivation:
         """With ``eager`` the invocation may start at once, so no task may be running."""
         if self.used is not None:
             self.used[self] = None
+        if self.is_preloading:  # this one may be less patient than the first
+            self.starter.preloads.hasten(self, read_clock() + preload_seconds(invocation))
         cdef Line line = invocation.line
         cdef bint is_prompt = (
             self.is_open
@@ -80,7 +89,7 @@ cdef class BaseActivation:
         )
         if is_prompt and invocation.is_transaction and not self.state.key.is_loaded and self.state.is_stored:
             if invocation.start_by - invocation.arrived_at > PRELOAD_TIMEOUT_MIN:
-                self.preload(min((invocation.start_by - invocation.arrived_at) * PRELOAD_SHARE, PRELOAD_SECONDS_MAX))
+                self.preload(preload_seconds(invocation))
         if is_prompt and eager and not self.is_preloading:
             return self.start(invocation)
         cdef list queue = self.waiting
@@ -120,6 +129,12 @@ cdef class BaseActivation:
     def _stop_waiting(self):
         self.is_preloading = False
         self._start_waiting()
+        if self.state.key.preloading is not None:  # its call may have been canceled, so that no deadline ends it
+            self.starter.preloads.add(read_clock() + <double>UNUSED_PRELOAD_SECONDS, BaseActivation._drop_preload, self)
+
+    def _drop_preload(self):
+        if (loading := self.state.key._take_preload()) is not None:
+            loading.cancel()
 
     cpdef wake(self):
         """Go on with whatever has waited for the key."""
