@@ -353,3 +353,16 @@ def test_child_process_does_not_repeat_the_message_ids_of_its_parent():
     ids = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout.split()
     assert len(set(ids)) == 160
     assert {len(id) for id in ids} == {24}
+
+
+@rigged
+async def test_name_may_be_a_member_of_an_enum_that_is_formatted_with_its_class(rig):
+    names = enum.Enum("Names", {"ORDER": "Order"}, type=str)
+
+    @rig.app.workflow(name=names.ORDER, slots=1)
+    class Order(q.Workflow[int, int]):
+        async def run(self, number: int) -> int:
+            return number
+
+    await rig.start()
+    assert await Order.at("a", timeout=60).execute(1) == 1

@@ -35,6 +35,6 @@ def test_row_has_the_name_of_earlier_releases(kind):
     dice = random.Random(1)
     for _ in range(300):
         key, name = dice.choices([b"", b"a/b", bytes(range(256)), dice.randbytes(9)], k=2)
-        component, slot = dice.choice(["Cart", "Grüße", Names.CELL]), dice.choice([0, 255, "rack 1/ö", Names.CELL])
+        component, slot = dice.choice(["Cart", "Grüße"]), dice.choice([0, 255, "rack 1/ö", Names.CELL])
         address = Address(component, slot, dice.choice([bytes, Key])(key))
-        assert entry_row(address, kind, name, b"app/") == b"app/" + stored_name(address, kind, name)
+        assert entry_row(address, kind, Key(name), b"app/") == b"app/" + stored_name(address, kind, name)

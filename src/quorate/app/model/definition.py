@@ -65,7 +65,7 @@ class Definition(BaseDefinition):
         self._app_extensions = app.extensions
         self._find_runtime = app.runtime
         self.cls: Final = cls
-        self.name = name or cls.__name__
+        self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
         self.declaration: Final = declaration
         self.passivate: Final = to_seconds(passivate, "passivate", may_be_infinite=True)
         self.state: StateMode = state

@@ -508,6 +508,7 @@ def define_workflow(
     signals = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Signal)}
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for _, member in inspect.getmembers(cls) if isinstance(member, Output)}
+    name = str.__str__(name) if isinstance(name, str) else name  # as Definition does, which refuses any other
     program = Program(name or cls.__name__, cls, app.extensions, types, signals, seconds, outputs, limit)
     admission.check_limits(program)
 

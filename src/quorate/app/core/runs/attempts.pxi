@@ -18,18 +18,18 @@ cdef class BaseAttempt:
     cdef public bint _is_late
     cdef public object _interruptible, _trial
     cdef public tuple _ending  # the context, result and error of code that has run in ``FirstAttempt``
-    cdef readonly Site _site
+    cdef readonly RunSite _site
     cdef readonly object _instance
     cdef readonly str _id
 
     _time_out = abstract
     _context_class = _id_within_run = None  # the subclass sets these
 
-    def __init__(self, Site site not None, instance, Step step not None, JournalEntry entry, bint is_inherited):
+    def __init__(self, RunSite site not None, instance, Step step not None, JournalEntry entry, bint is_inherited):
         self.is_inherited = is_inherited
         self.prepare(site, instance, step, entry)
 
-    cdef prepare(self, Site site, object instance, Step step, JournalEntry entry):
+    cdef prepare(self, RunSite site, object instance, Step step, JournalEntry entry):
         cdef RunRecord record = site.stored.record
         self._site, self._instance, self.step, self.key = site, instance, step, step.key
         self._is_abandoned, self.tickets = step.is_abandoned, ()
@@ -95,7 +95,7 @@ cdef class FirstAttempt(BaseInvocation):
             if arguments is None or method.keywords:
                 return self.wait(method.start(attempt._instance, method.decode_arguments(attempt.step.arguments)))
             return self.wait(method.function(attempt._instance, *arguments))
-        cdef Site site = attempt._site
+        cdef RunSite site = attempt._site
         cdef JournalEntry entry = attempt.entry
         cdef dict running = self.steps.running
         if attempt.is_stopped or (<object>self.context).mistake is not None or running.get(attempt.key) is not attempt:

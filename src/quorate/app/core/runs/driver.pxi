@@ -38,7 +38,7 @@ cdef class BaseDriver:
         self._engine, self._program, self._activation, self._stored = engine, stored._program, activation, stored
         self.state, self.owner, self._was_waiting = "loading", owner, was_waiting
         self.injectors = activation._extensions.injectors
-        cdef Site site = Site.__new__(Site)
+        cdef RunSite site = RunSite.__new__(RunSite)
         site.engine, site.program, site.activation, site.stored = engine, self._program, activation, stored
         self._steps = <BaseOpenSteps>new_instance(BaseOpenSteps, self._steps_class)
         site.driver, self._steps.site = self, site

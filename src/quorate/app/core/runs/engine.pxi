@@ -32,7 +32,7 @@ cdef class BaseEngine:
 
 @cython.final
 @cython.internal
-cdef class Site:
+cdef class RunSite:
     """What the attempts of a loaded run share."""
 
     cdef readonly BaseEngine engine

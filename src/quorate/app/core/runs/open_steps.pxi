@@ -5,7 +5,7 @@
 cdef class BaseOpenSteps:
     """The open steps of one run."""
 
-    cdef readonly Site site  # None once the driver has left
+    cdef readonly RunSite site  # None once the driver has left
     cdef readonly dict running
     cdef readonly list finished
     cdef readonly dict paused  # the stored entries of the steps that have no attempt now
@@ -55,7 +55,7 @@ cdef class BaseOpenSteps:
         """Start the attempts that are due, unless the worker is stopping. They run until they wait, or end."""
         if replay.changed or self._due or self._pauses:
             self.find_due(replay)
-        cdef Site site = self.site
+        cdef RunSite site = self.site
         if not self._due or site.engine.is_stopping:
             return
         cdef bint is_wrapped = (

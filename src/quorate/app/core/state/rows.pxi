@@ -4,6 +4,10 @@ cdef object ENCODE_JSON = msgspec.json.Encoder().encode, PACK_TIME = struct.Stru
 cdef frozenset TIMED_KINDS = frozenset(TIMED)
 
 
+cdef inline bytes as_bytes(object data):
+    return data if type(data) is bytes else bytes(data)
+
+
 cdef append_part(string &row, bytes part):
     """Append percent-encoded bytes and a slash, as ``urllib.parse.quote(part, safe="")`` encodes them."""
     cdef const char *digits = b"0123456789ABCDEF"
@@ -30,15 +34,15 @@ cdef append_folder(string &row, object name):
 
 
 @cython.nonecheck(True)
-cpdef bytes entry_row(Address address, str kind, bytes name, bytes prefix=b""):
+cpdef bytes entry_row(Address address, str kind, name, bytes prefix=b""):
     """Return the name of an entry's row."""
     cdef string row
     cdef bint is_index = kind == "index", is_reminder = kind == "reminder", is_timed = kind in TIMED_KINDS
-    cdef bytes key = address.key if type(address.key) is bytes else bytes(address.key)
+    key, name = as_bytes(address.key), as_bytes(name)
     row.reserve(256)
     append_bytes(row, prefix)
     append_folder(row, "search" if is_index else "reminders" if is_reminder else "timed" if is_timed else "entries")
-    append_folder(row, address.component if is_index else f"{address.component}")  # these differ for an Enum
+    append_folder(row, address.component)
     if is_timed:
         append_part(row, (f"{address.slot}" if isinstance(address.slot, int) else address.slot).encode())
     if is_index:
