@@ -47,6 +47,7 @@ MESSAGE_SECONDS: Final[float]
 MESSAGE_WAIT_SECONDS: Final[float]
 MUST_WAIT: Final[object]
 OUTCOME_SECONDS: Final[float]
+NEW_KEYS_MIN: Final[int]
 OVERHEAD_BYTES: Final[int]
 PAIR_BYTES: Final[int]
 PART: Final[int]
@@ -179,6 +180,7 @@ class BaseMethod:
     is_cast: bool
     is_stream: bool
     is_exactly_once: bool
+    expects_new_key: bool
     _has_records: bool
     encode_result: Callable[[Any], bytes]
     _names: list[str]
@@ -349,6 +351,7 @@ class BaseKeyState:
     def in_memory(self, kind: Kind, name: bytes, pending: bool = True) -> Entry | None: ...
     def _send(self) -> None: ...
     def prefetch(self) -> bool: ...
+    def _end_loading(self) -> None: ...
     def _take_preload(self) -> asyncio.Future[tuple[int, bytes]] | None: ...
     def load(self) -> _Awaitable[None]: ...
     def discarded(self) -> QuorateError: ...

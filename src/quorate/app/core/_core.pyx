@@ -22,6 +22,7 @@
 
 The usual run of a workflow meets these::
 
+    worker/new_keys      its key is taken for new, without a load
     runs/stored          its start joins the transaction of a call
     runs/driver          each commit advances it, through runs/engine
     runs/loop            its code has an event loop of its own
@@ -88,7 +89,7 @@ from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
 from quorate.errors import (
-    CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected,
+    CallFailed, ConfigError, Indeterminate, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected,
 )
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands
@@ -127,6 +128,7 @@ include "worker/messages.pxi"
 include "state/outbox.pxi"
 include "worker/tasks.pxi"
 include "worker/turns.pxi"
+include "worker/new_keys.pxi"
 include "worker/dispatching.pxi"
 include "collector.pxi"
 include "runs/records.pxi"

@@ -212,10 +212,7 @@ class KeyState(BaseKeyState):
                 await self.slot.storage.read(self._load())
                 self.is_loaded = True
             finally:
-                waiting, self._loading = self._loading, None
-                for turn in waiting:
-                    if not turn.done():
-                        turn.set_result(None)
+                self._end_loading()
 
     async def _load(self) -> None:
         await self.slot.take()

@@ -129,6 +129,13 @@ cdef class BaseKeyState:
             if not future.cancelled() and future.exception() is None:
                 self._try_head(*future.result())
 
+    cpdef _end_loading(self):
+        """Wake the tasks that have waited for a load."""
+        waiting, self._loading = self._loading, None
+        for turn in waiting:
+            if not turn.done():
+                turn.set_result(None)
+
     def _take_preload(self):
         """Return the future of a load that is under way, or None. The caller has to await it."""
         future, self.preloading = self.preloading, None

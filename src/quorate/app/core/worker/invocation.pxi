@@ -135,6 +135,8 @@ cdef class BaseInvocation(Context):
                 return self.wait(state.key.load())
         if self.stage == LOADING:
             self.stage = LOOKING_UP
+            if self.method.expects_new_key:
+                self.line.new_keys = 0 if state.key.size else self.line.new_keys + 1
             value = self._find_earlier(state)
             if value is not None and type(value) is not RAW:
                 return self.wait(value)
