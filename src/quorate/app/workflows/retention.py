@@ -109,22 +109,28 @@ class Retention(WorkKind):
         try:
             loads = [state.load() for state in states if not state.prefetch()]
             await asyncio.gather(*loads, return_exceptions=True)
-            errors, commits, others = list[BaseException | None](), list[asyncio.Future[None]](), []
+            errors, others = list[BaseException | None](), []
+            note_outcome = errors.append
             for state, row in zip(states, rows, strict=True):
                 try:
-                    await state.load()
-                    if row.key in owned.activations or state.latest.generations or state.latest.has_bundle:
+                    if not state.is_loaded:
+                        await state.load()
+                    if row.key in owned.activations or (head := state.latest).generations or head.has_bundle:
                         others.append(functools.partial(self._erase_with_rows, owned, state, row.name, retention))
                     else:
-                        commits.append(self._erase(state, row.name, retention, []).wait())
+                        self._erase(state, row.name, retention, []).callbacks.append(note_outcome)
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
-            errors += await asyncio.gather(*commits, *(erase() for erase in others), return_exceptions=True)
+            errors += await asyncio.gather(*(erase() for erase in others), return_exceptions=True)
+            for state in reversed(states):  # most share a transaction, so few need a future
+                if state.queue:
+                    with contextlib.suppress(QuorateError):
+                        await state.queue[-1].wait()
         finally:
             for state in states:
                 state.close()
         for failure in errors:
-            if not isinstance(failure, (QuorateError, type(None))):
+            if failure is not None and not isinstance(failure, QuorateError):
                 raise failure
         return [failure for failure in errors if isinstance(failure, QuorateError)]
 
@@ -154,12 +160,13 @@ class Retention(WorkKind):
         record, changes = _record_of(head), Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
         if record.ended is None or record.parents:  # it has been resumed, and gets another row when it ends
-            return state.submit(changes, merge=True)
+            return state.submit(changes)
         if (erase_at := record.ended + retention) > now:  # the retention has been raised
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
-            return state.submit(changes, merge=True)
+            return state.submit(changes)
         marks = tuple([result.without_contents() for result in head.results if self._may_be_repeated(result, now)])
-        has_more = head.sent or head.incarnation or head.spilled_until or any((head.generations or {}).values())
+        generations = head.generations
+        has_more = head.sent or head.incarnation or head.spilled_until or (generations and any(generations.values()))
         if rows is None or has_more or record.has_results:
             erasure = Changes(results=marks)
             erasure.erase(head)
@@ -170,14 +177,14 @@ class Retention(WorkKind):
             changes.fields.update(schema=0, value=(), journal=(), generations=None, results=marks)
             for row in rows:
                 changes.add(Entry("item", row.name, None))
-        return state.submit(changes, merge=True)
+        return state.submit(changes)
 
     def _may_be_repeated(self, result: Result, now: float) -> bool:
         return result.expires > now and result.number >= self._answered.get(result.caller, 0)
 
 
 def _record_of(head: Head) -> _Record:
-    with contextlib.suppress(msgspec.DecodeError):  # a component has had the name of this workflow
-        if head.value:
-            return _decode(head.value[0])
-    return _Record()
+    try:
+        return _decode(head.value[0]) if head.value else _Record()
+    except msgspec.DecodeError:  # a component has had the name of this workflow
+        return _Record()

@@ -105,6 +105,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     @property
     def expires(self) -> float:
         """When the last result expires; 0 if there is none."""
+        if not self.results:
+            return self.spilled_until
         return max([self.spilled_until, *(result.expires for result in self.results)])
 
 
