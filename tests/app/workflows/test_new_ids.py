@@ -1,4 +1,4 @@
-"""While all ids are new, a run starts without a load. A start of an id that exists must behave as it always does."""
+"""While all ids are new, execute() starts a run without a load. An id that exists must get its usual answer."""
 
 import asyncio
 
@@ -6,8 +6,9 @@ import pytest
 
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.fault_rig import PATIENCE, Gate, until
-from quorate import CallFailed, Indeterminate, InvalidArgument, LimitExceeded
+from quorate import Indeterminate, InvalidArgument, LimitExceeded
 from quorate.app.core import _core
+from quorate.app.model.extensions import Observer
 from quorate.app.workflows.stored import StoredRun
 
 NEW_KEYS = 2
@@ -20,7 +21,7 @@ def early_guesses(monkeypatch):
 
 async def start(world, id, input=1):
     world.scripts.setdefault(id, lambda self, input: self.do(id))
-    await (run := world.Flow.at(id, timeout=PATIENCE)).start(input)
+    await (run := world.Flow.at(id, timeout=PATIENCE))._call("execute", input)  # its first request
     return run
 
 
@@ -50,7 +51,8 @@ def replace_next_commit(world, function):
 async def test_new_id_needs_no_load(world):
     loads = await prepare(world)
     run = await start(world, "new")
-    assert (loads, await run.result(timeout=PATIENCE), world.log) == ([], "NEW", ["new"])
+    assert loads == []
+    assert (await run.result(timeout=PATIENCE), world.log) == ("NEW", ["new"])
 
 
 @in_world
@@ -124,7 +126,7 @@ async def test_start_takes_effect_once_if_the_commit_of_a_guess_fails(world, id,
 @in_world
 async def test_start_that_raises_leaves_no_guess_behind(world):
     await prepare(world)
-    with pytest.raises(CallFailed, match="at most"):
+    with pytest.raises(InvalidArgument, match="another input"):
         await start(world, "old", "x" * 1_000_000)
     assert await world.Flow.at("old").result(timeout=PATIENCE) == "OLD"
 
@@ -141,3 +143,13 @@ async def test_start_that_pauses_is_repeated_with_a_load(world, monkeypatch, id)
     run = await start(world, id)
     assert id in loads
     assert (await run.result(timeout=PATIENCE), world.log) == (id.upper(), ["new"] * (id == "new"))
+
+
+@in_world
+async def test_plain_start_and_observed_apps_always_load(world):
+    loads = await prepare(world)
+    for id in "abcd":
+        await world.start(lambda self, input: self.do("step"), id)
+    world.Flow.__quorate__.extensions.observers.append(Observer())
+    await start(world, "observed")
+    assert loads == [*"abcd", "observed"]

@@ -1,4 +1,4 @@
-# Starts a run without loading its key, while the ids of a workflow have all been new.
+# Lets execute() start a run without loading its key, while the ids of a workflow have all been new.
 #
 # The call takes the head for empty. Its commit compares the head's version as each commit does, so a wrong guess
 # stores nothing, and the caller sends the call again. Only that call sees the guess: it runs without a pause, and until
@@ -16,6 +16,7 @@ cdef bint may_guess(BaseActivation activation, BaseInvocation invocation) except
     return (
         invocation.line.new_keys >= (<int64_t>NEW_KEYS_MIN << invocation.line.wrong_guesses)
         and invocation.start_by - read_clock() > PRELOAD_TIMEOUT_MIN  # it has time for a second attempt
+        and not activation.state.observers  # they would report a wrong guess as an error
         # Nothing makes it pause:
         and invocation.kind == "call" and invocation.id is not None and invocation.id.number != 0
         and not (activation.middleware or activation.starter.has_factory())
@@ -37,6 +38,7 @@ cdef class Guess:
         """Start the invocation as ``Starter`` does."""
         cdef BaseKeyState key = activation.state.key
         self.activation, self.invocation, key.is_loaded = activation, invocation, True
+        invocation.is_guessing = True
         try:
             return activation.starter.start(invocation)
         finally:
