@@ -189,7 +189,7 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     return marked
 
 
-def starts_run(function: Callable[P, R], /, *, expects_new_key: bool) -> Callable[P, R]:
+def starts_run(function: Callable[P, R], /, *, expects_new_key: bool = False) -> Callable[P, R]:
     """Mark the ``start`` of a workflow. Its callers say which fields of the input a model has generated."""
     setattr(function, _STARTS_RUN, expects_new_key)
     return function
