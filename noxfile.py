@@ -30,6 +30,7 @@ RELEASES = {
     "0f045d3": ["msgspec", "cronsim", "cryptography", "pytest"],
     "fb1f381": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
     "735118fa": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest"],
+    "825cc110": ["msgspec", "cronsim", "pydantic", "prometheus-client", "asyncpg", "pytest", "fastapi", "httpx"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 SERVERS = ["zookeeper-3.8", "etcd-3.5", "etcd-3.4", "consul-1.8"]
@@ -129,7 +130,7 @@ def releases(session: nox.Session) -> None:
 @stage
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
@@ -182,6 +183,7 @@ def history(session: nox.Session) -> None:
     upgrade_from(session, "6e297ea", "check_upgrade.py", [])
     upgrade_from(session, "0f045d3", "check_mixed.py", [])
     upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
 
 
 @stage
