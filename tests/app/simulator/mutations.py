@@ -1,0 +1,109 @@
+"""Puts a bug back into the running process, to show that a test finds it. ``old_bugs.py`` has the catalog.
+
+A mutation edits the text of a module in memory, and gives the edited functions their new code. Each reference to such a
+function sees the change, also in a decorator or in the compiled core. A call that is under way keeps its code, and so
+does a nested function that exists already. So apply a mutation before the app is declared.
+"""
+
+import ast
+import contextlib
+import functools
+import importlib
+import inspect
+from pathlib import Path
+from types import CodeType
+from typing import NamedTuple
+
+
+class Edit(NamedTuple):
+    """A replacement inside a function. The text ``old`` has to occur exactly once in the module."""
+
+    module: str
+    old: str
+    new: str
+
+
+class Mutation(NamedTuple):
+    """A bug that ``commit`` has fixed. If it has no ``edits``, then ``needs`` says why it cannot be put back."""
+
+    name: str
+    symptom: str
+    """What a user would see."""
+    commit: str
+    edits: tuple[Edit, ...]
+    test: str = ""
+    """The node id of a plain test that fails with the bug."""
+    needs: str = ""
+    """What it takes to see the bug, if the simulated behavior of runs, messages and limits cannot show it."""
+
+
+class MutationError(Exception):
+    """A mutation does not fit today's source."""
+
+
+@contextlib.contextmanager
+def applied(mutation):
+    """Put a bug back during a block. Raises MutationError, and then changes nothing."""
+    if not mutation.edits:
+        raise MutationError(f"{mutation.name} has no edits: {mutation.needs}")
+    modules = dict.fromkeys(edit.module for edit in mutation.edits)
+    swaps = [swap for module in modules for swap in _compile_edits(mutation, importlib.import_module(module))]
+    with contextlib.ExitStack() as stack:
+        for function, code in swaps:
+            stack.callback(setattr, function, "__code__", function.__code__)
+            function.__code__ = code
+        yield
+
+
+def _compile_edits(mutation, module):
+    """Yield the functions of a module that a mutation changes, each with its new code."""
+    where = f"cannot apply {mutation.name} to {module.__name__}"
+    source = edited = Path(module.__file__).read_text(encoding="utf-8")
+    for edit in mutation.edits:
+        if edit.module == module.__name__:
+            if (count := edited.count(edit.old)) != 1:
+                raise MutationError(f"{where}: {edit.old!r} occurs {count} times: choose a text that occurs once")
+            edited = edited.replace(edit.old, edit.new)
+    old_tree, new_tree = ast.parse(source), ast.parse(edited)
+    codes = dict(_walk_codes(compile(new_tree, module.__file__, "exec", dont_inherit=True)))
+    changed = []
+    for (path, old), (_, new) in zip(_walk_functions(old_tree), _walk_functions(new_tree), strict=False):
+        if ast.dump(old) != ast.dump(new):
+            changed.append((path, _first_line(old), _first_line(new)))
+            old.body, old.args.vararg = new.body, new.args.vararg
+    if ast.dump(old_tree) != ast.dump(new_tree):  # a constant, a default or a decorator would keep its value
+        raise MutationError(f"{where}: an edit is outside of the body of a function: edit the code that uses it")
+    for path, old_line, new_line in changed:
+        if (function := _find_function(module, path, old_line)) is None:
+            raise MutationError(f"{where}: {'.'.join(path)} is not the function in the file: start a new process")
+        yield function, codes[path[-1], new_line]
+
+
+def _walk_functions(node, path=()):
+    """Yield the functions and methods of a syntax tree with their paths, but not the functions inside of them."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, (ast.FunctionDef, ast.AsyncFunctionDef)):
+            yield (*path, child.name), child
+        else:
+            yield from _walk_functions(child, (*path, child.name) if isinstance(child, ast.ClassDef) else path)
+
+
+def _walk_codes(code):
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield (constant.co_name, constant.co_firstlineno), constant
+            yield from _walk_codes(constant)
+
+
+def _first_line(node):
+    return min(part.lineno for part in (node, *node.decorator_list))
+
+
+def _find_function(module, path, line):
+    """Return the function behind an attribute and its decorators. The line tells a setter from its getter."""
+    member = inspect.getattr_static(functools.reduce(getattr, path[:-1], module), path[-1], None)
+    for candidate in (member, *(getattr(member, name, None) for name in ("fget", "fset", "func"))):
+        function = inspect.unwrap(candidate)
+        if inspect.isfunction(function) and function.__code__.co_firstlineno == line:
+            return function
+    return None

@@ -1,0 +1,800 @@
+"""The bugs of runs, messages and limits that were fixed between 735118fa and 825cc110, as mutations of today's code.
+
+Each one brings back the original behavior, and no cruder one. Where a later fix would hide a bug, its mutation undoes
+that fix too. A fix that now lives in the compiled core is undone in the Python code around it.
+"""
+
+from app.simulator.mutations import Edit, Mutation
+
+ADMISSION = "quorate.app.workflows.admission"
+ATTEMPTS = "quorate.app.workflows.attempts"
+COMPONENT = "quorate.app.workflows.component"
+DRIVER = "quorate.app.workflows.driver"
+HANDLE = "quorate.app.workflows.handle"
+HANDLER = "quorate.app.admin.handler"
+KEEPER = "quorate.app.limits.keeper"
+MAPPING = "quorate.app.workflows.mapping"
+OUTPUT_LOG = "quorate.app.workflows.output_log"
+POISON = "quorate.app.delivery.poison"
+PROGRAM = "quorate.app.workflows.program"
+REPAIR = "quorate.app.workflows.repair"
+REPLAY = "quorate.app.workflows.replay"
+STORED = "quorate.app.workflows.stored"
+WAITS = "quorate.app.workflows.waits"
+
+WORKFLOW_TESTS = "tests/app/workflows/"
+LIMIT_TESTS = "tests/app/limits/"
+
+_MAP_IGNORES_INTERRUPTION = Edit(
+    MAPPING, "if return_exceptions and is_interrupted() and not was_interrupted:", "if False:"
+)
+_SETTLING_SHARES_NO_COMMIT = Edit(DRIVER, "not (self.is_loaded and self.steps == self._position)", "False")
+_STORE_ERRORS = "except (Indeterminate, NoQuorum, Overloaded, Unreachable) as error:"
+
+CANCELS = (
+    Mutation(
+        "cancel-is-an-ordinary-error",
+        "gather(return_exceptions=True) hides a cancel, a task on a plain future misses it, and it breaks locks.",
+        "f5225562",
+        (Edit(REPLAY, "elif entry.cancels_tasks:", "elif False:"),),
+        WORKFLOW_TESTS + "test_cancel.py::test_canceled_run_does_not_ship_after_gathering_errors",
+    ),
+    Mutation(
+        "pending-task-cancel-hits-compensations",
+        "A run whose main task ends with a pending Task.cancel() is stuck instead of running its compensations.",
+        "f5225562",
+        (Edit(REPLAY, "if self._main._must_cancel:", "if False:"),),
+        WORKFLOW_TESTS + "test_cancel.py::test_pending_cancel_of_the_main_task_does_not_reach_the_compensations",
+    ),
+    Mutation(
+        "outcome-behind-bug-blocks-cancel",
+        "A cancel does not end a run with a bug if one of its calls has ended while it was stuck.",
+        "dbca8cbc",
+        (
+            Edit(
+                REPLAY,
+                'entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)',
+                'entry.shares_commit or (entry.kind == "cancel" and entry.cancels_tasks)',
+            ),
+            _SETTLING_SHARES_NO_COMMIT,
+        ),
+        WORKFLOW_TESTS + "test_cancel.py::test_bug_can_be_canceled_if_only_outcomes_of_open_steps_are_left",
+    ),
+    Mutation(
+        "canceled-bug-forgets-its-progress",
+        "A run that a cancel ends behind a bug runs other compensations, or is stuck, once the bug has been fixed.",
+        "83f9c3f3",
+        (Edit(REPLAY, "entry.value = msgspec.msgpack.encode(self._progress())", "pass"),),
+        WORKFLOW_TESTS + "test_cancel.py::test_canceled_bug_ends_the_same_way_after_any_fix",
+    ),
+    Mutation(
+        "outcome-beside-bug-is-overwritten",
+        "A cancel that ends a bug replaces the stored result of a step that has shared a commit with the bug's cause.",
+        "83f9c3f3",
+        (
+            Edit(
+                DRIVER,
+                "self._deliver(key, entry)",
+                'self._deliver(key, entry) if self.replay.fault is None or entry.kind == "cancel" else None',
+            ),
+        ),
+    ),
+    Mutation(
+        "abandoned-step-makes-run-stuck",
+        'A canceled run is stuck because the last attempt of a step with on_exhausted="stuck" fails after the cancel.',
+        "9779fae0",
+        (Edit(ATTEMPTS, '== "stuck" and not self._is_abandoned:', '== "stuck":'),),
+        WORKFLOW_TESTS
+        + "test_step_decisions.py::test_last_attempt_that_fails_after_a_cancel_does_not_make_the_run_stuck",
+    ),
+    Mutation(
+        "restart-outlives-cancel",
+        "A run restarts although a cancel or its deadline has reached it in the clean-up of restart().",
+        "6a0a05cf",
+        (Edit(REPLAY, "self._restart = None  # a restart whose", "pass  # a restart whose"),),
+        WORKFLOW_TESTS + "test_interruptions.py::test_cancel_during_the_clean_up_of_a_restart_is_kept",
+    ),
+    Mutation(
+        "map-goes-on-after-cancel",
+        "q.map(return_exceptions=True) starts further items after the run's cancel if the clean-up of an item fails.",
+        "6a0a05cf",
+        (
+            Edit(
+                MAPPING,
+                "pending = enumerate(results)",
+                "pending, began_canceled = enumerate(results), _is_run_canceled()",
+            ),
+            Edit(
+                MAPPING,
+                "is_cancel = _is_run_canceled() and not was_canceled",
+                'is_cancel = type(error).__name__ == "Canceled" and _is_run_canceled() and not began_canceled',
+            ),
+            _MAP_IGNORES_INTERRUPTION,
+        ),
+        WORKFLOW_TESTS + "test_interruptions.py::test_map_starts_no_item_after_a_cancel_whose_clean_up_fails",
+    ),
+    Mutation(
+        "map-goes-on-after-timeout",
+        "q.map(return_exceptions=True) starts further items after a timeout or the run's end if a clean-up fails.",
+        "32b1ec30",
+        (
+            Edit(
+                MAPPING,
+                "if return_exceptions and is_interrupted()",
+                "if return_exceptions and _is_run_canceled() and not was_canceled and is_interrupted()",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_interruptions.py::test_interrupted_map_starts_no_item_after_a_clean_up_that_fails",
+    ),
+    Mutation(
+        "map-cuts-off-clean-up",
+        "In a canceled q.map(return_exceptions=True), a clean-up that fails interrupts those of the other items.",
+        "32b1ec30",
+        (
+            Edit(
+                MAPPING,
+                "if return_exceptions and is_interrupted()",
+                "if return_exceptions and _is_run_canceled() == was_canceled and is_interrupted()",
+            ),
+        ),
+        WORKFLOW_TESTS
+        + "test_interruptions.py::test_clean_up_that_fails_in_a_canceled_map_does_not_interrupt_the_others",
+    ),
+    Mutation(
+        "map-fails-with-eager-tasks",
+        "q.map raises NameError outside of a run if the loop has an eager task factory.",
+        "8c856c08",
+        (Edit(MAPPING, "gathering: Any = None", "pass"),),
+        WORKFLOW_TESTS + "test_map.py::test_map_works_outside_of_a_run_and_with_eager_tasks",
+        needs="q.map outside of a run, and asyncio.eager_task_factory of Python 3.12",
+    ),
+)
+
+TIME = (
+    Mutation(
+        "stored-signal-loses-to-timeout",
+        "A wait times out although its signal was stored before the run reached that wait.",
+        "9c7db4d6",
+        (Edit(WAITS, "if step.position > stored.record.passed:", "if False:"),),
+        WORKFLOW_TESTS + "test_run_waits.py::test_signal_wins_by_its_time_or_if_the_run_has_not_reached_its_wait",
+    ),
+    Mutation(
+        "timeout-shares-commit-with-sleep",
+        "After an outage, a timeout around a sleep and a wait fires although the signal or child had arrived in time.",
+        "56900779",
+        (Edit(WAITS, "min(ended, now) if self._stored.record.signals or self._children else now", "now"),),
+        WORKFLOW_TESTS
+        + "test_run_costs.py::test_timeout_that_has_passed_in_an_outage_loses_against_what_was_stored_in_time",
+    ),
+    Mutation(
+        "run-starts-after-deadline",
+        "A run whose deadline has passed before it begins still starts steps.",
+        "79a41030",
+        (
+            Edit(ADMISSION, "if options.after or _is_late(stored, now):", "if options.after:"),
+            Edit(ADMISSION, "stored.record.limit or _is_late(stored, now):", "stored.record.limit:"),
+            Edit(ADMISSION, "if _is_late(stored, now):", "if False:"),
+        ),
+        WORKFLOW_TESTS + "test_queued_runs.py::test_run_whose_deadline_has_passed_starts_no_step",
+    ),
+    Mutation(
+        "resumed-run-starts-after-deadline",
+        "A failed run that is resumed after its deadline starts steps.",
+        "32b1ec30",
+        (Edit(ADMISSION, "elif _is_late(stored, now) and not stored.record.cancel:", "elif False:"),),
+        WORKFLOW_TESTS + "test_interruptions.py::test_run_that_is_resumed_after_its_deadline_starts_no_step",
+    ),
+    Mutation(
+        "long-run-misses-timer-behind-limit",
+        "A run with a long journal gets its timer up to ten seconds late while one of its steps waits for a place.",
+        "3e2a04d2",
+        (
+            Edit(
+                DRIVER,
+                "if self._steps.places and (timer := self._stored.record.timer) is not None:",
+                "if timer := None:",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_step_limits.py::test_timer_of_a_long_run_fires_while_a_step_waits_for_a_place",
+    ),
+)
+
+DEPLOYMENTS = (
+    Mutation(
+        "old-code-takes-other-branch",
+        "Code without a patch runs the old step although the run has begun the step behind that patch.",
+        "f5225562",
+        (Edit(REPLAY, "self._load_patches().find_skipped(entries)", '""'),),
+        WORKFLOW_TESTS + "test_patch_marks.py::test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome",
+    ),
+    Mutation(
+        "patch-stays-known-after-rollback",
+        "Patched code takes the new branch although older code has begun the old step after a rollback.",
+        "0518c513",
+        (
+            Edit(
+                DRIVER,
+                "for name in stored.record.known_patches if name in known",
+                "for name in stored.record.known_patches",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_moves.py::test_patched_code_follows_the_old_branch_that_a_rollback_has_taken",
+    ),
+    Mutation(
+        "settled-outcome-hides-unseen-one",
+        "If a run moves with several outcomes that its code has not seen, q.logger drops lines and patched() is false.",
+        "83f9c3f3",
+        (_SETTLING_SHARES_NO_COMMIT,),
+    ),
+    Mutation(
+        "changed-type-makes-run-stuck",
+        "An open run is stuck after the class of a step's argument has gained or lost a field.",
+        "6b623e06",
+        (Edit(PROGRAM, "return method.compare_steps(data, shape, stored, entry.digest, entry.shape)", 'return ""'),),
+        WORKFLOW_TESTS + "test_changed_input_types.py::test_run_and_kept_results_survive_a_change_of_their_type",
+    ),
+    Mutation(
+        "changed-type-refuses-repeated-start",
+        "A repeated start is refused as another input after the class of the input has gained or lost a field.",
+        "6b623e06",
+        (Edit(PROGRAM, "self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)", '""'),),
+        WORKFLOW_TESTS + "test_changed_input_types.py::test_run_and_kept_results_survive_a_change_of_their_type",
+    ),
+    Mutation(
+        "generated-field-refuses-repeated-start",
+        "A repeated start is refused as another input if its pydantic model has a field with a default factory.",
+        "6b623e06",
+        (Edit("quorate.app.model.methods", "generated_paths(arguments) if self._has_notes else None", "None"),),
+        WORKFLOW_TESTS + "test_changed_input_types.py::test_same_body_with_generated_fields_starts_a_run_once",
+    ),
+    Mutation(
+        "changed-type-refuses-open-call",
+        "A run is stuck if the type of a call's argument changes after the call has run, but before the run knows that.",
+        "447af54f",
+        (Edit(ATTEMPTS, "extra.shape = step.shape", "pass"),),
+        WORKFLOW_TESTS
+        + "test_changed_input_types.py::test_open_call_of_a_run_finds_its_result_after_its_type_has_changed",
+    ),
+    Mutation(
+        "replay-ignores-shape-of-arguments",
+        "An open run is stuck after a type has changed if a step's argument has a field that a model has generated.",
+        "0db23b40",
+        (Edit(REPLAY, "step.digest, entry, step.shape)", "step.digest, entry)"),),
+    ),
+)
+
+MOVES = (
+    Mutation(
+        "planned-move-repeats-step",
+        "A step is interrupted after two seconds and repeated when its slot moves to a worker that joins.",
+        "9c7db4d6",
+        (Edit(DRIVER, "self._activation.owned.is_moving and self._engine.can_hand_over", "False"),),
+        WORKFLOW_TESTS + "test_moves.py::test_steps_go_on_when_a_worker_joins",
+    ),
+    Mutation(
+        "stop-repeats-step",
+        "A stopping worker does not wait for its steps within stop_seconds, so they are repeated.",
+        "9c7db4d6",
+        (Edit("quorate.app.workflows.engine", "while self.waits_for_attempts and", "while False and"),),
+    ),
+    Mutation(
+        "outage-counts-as-attempt",
+        "A step, message or reminder fails with WorkerLost after three lost sessions, although no worker has died.",
+        "9c7db4d6",
+        (Edit(POISON, "return any(epoch in worker.survived", "return any(False and epoch in worker.survived"),),
+        WORKFLOW_TESTS + "test_deaths.py::test_outages_count_no_attempt",
+    ),
+    Mutation(
+        "death-counts-for-innocent-steps",
+        "Long steps fail with WorkerLost because another step keeps killing their worker.",
+        "9c7db4d6",
+        (
+            Edit(POISON, "[: self._started[level] + 1]", "[:1]"),
+            Edit(POISON, "trial.mark = TrialMark(trial.mark.epoch, rounds=trial.mark.rounds)", "pass"),
+        ),
+        WORKFLOW_TESTS + "test_deaths.py::test_step_that_kills_its_worker_is_found_and_the_others_lose_nothing",
+    ),
+    Mutation(
+        "moved-attempt-counts-as-canceled",
+        "A step that fails after its run has moved raises Canceled in the run, and is not retried.",
+        "029db41c",
+        (Edit(ATTEMPTS, "if self._is_abandoned:", "if self._is_abandoned or step.is_abandoned:"),),
+        WORKFLOW_TESTS + "test_moves.py::test_time_limit_and_failure_of_an_attempt_reach_the_new_owner",
+    ),
+    Mutation(
+        "deactivation-loses-outcomes",
+        "A planned move repeats steps that have ended, if it meets a transaction of their run that has just begun.",
+        "18f36ec3",
+        (Edit(DRIVER, "Moved) and self._activation.ending is not None", 'Moved) and self.state == "settling"'),),
+    ),
+    Mutation(
+        "run-goes-on-after-slot-is-lost",
+        "A run starts a step, or leaves a ticket in a limit's queue, just after its worker has lost the slot.",
+        "a8e488cd",
+        (  # the compiled advance() still calls close(), but without an argument
+            Edit(
+                DRIVER, "def close(self) -> None:", "def close(self, *is_told) -> None:\n        if not is_told: return"
+            ),
+            Edit(DRIVER, "self.close()", "self.close(True)"),
+            Edit(
+                "quorate.app.runtime.invocation",
+                "self.holder.close()",
+                'self.holder.close(True) if hasattr(self.holder, "advance") else self.holder.close()',
+            ),
+        ),
+        WORKFLOW_TESTS
+        + "test_step_limits.py::test_run_starts_no_step_and_leaves_no_ticket_right_after_its_slot_is_lost",
+    ),
+    Mutation(
+        "stopping-worker-joins-again",
+        "Runs and messages wait for a worker that has gone, because it opened a new session while it was stopping.",
+        "e66afeb2",
+        (Edit("quorate.app.placement.membership", "if self._is_stopping:", "if False:"),),
+        WORKFLOW_TESTS + "test_moves.py::test_stopping_worker_that_loses_its_session_does_not_come_back",
+    ),
+)
+
+REPAIRS = (
+    Mutation(
+        "failed-parent-drops-outcome-of-child",
+        "A resumed run waits forever for a child that has ended while the run was failed.",
+        "98768909",
+        (Edit(COMPONENT, 'if stored.record.status == "failed":', "if False:"),),
+        WORKFLOW_TESTS + "test_repair.py::test_resumed_run_gets_the_result_of_a_child_that_ended_while_it_was_failed",
+    ),
+    Mutation(
+        "patch-in-handler-blocks-resume",
+        "A resumed run is stuck because it has called patched() in an except or finally block of its failure.",
+        "09ce483b",
+        (Edit(STORED, "marks.items() if mark.position < position}", "marks.items()}"),),
+        WORKFLOW_TESTS + "test_repair.py::test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_run",
+    ),
+    Mutation(
+        "restart-keeps-starts-of-children",
+        "A run that restarts after a repair skips the start of its child, and waits for it forever.",
+        "9584b15d",
+        (
+            Edit(
+                DRIVER,
+                "self._begin(outcomes[0][1])",
+                "kept = self._steps._kept; self._begin(outcomes[0][1]); self._steps._kept = kept",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_repair.py::test_run_that_restarts_after_a_repair_starts_its_child_again",
+    ),
+    Mutation(
+        "loaded-run-ignores-repair",
+        "resume(from_step=) is accepted, but a new owner that has just loaded the stuck run keeps the old journal.",
+        "98acc65d",
+        (Edit(DRIVER, 'if self.state == "resuming" and self._stored.record.is_repairing:', "if False:"),),
+        WORKFLOW_TESTS + "test_repair.py::test_repair_is_carried_out_if_a_new_owner_has_just_loaded_the_stuck_run",
+    ),
+    Mutation(
+        "compensation-leaves-no-entry",
+        "A repair continues behind steps that a compensation has partly undone before it gave up.",
+        "d7871a40",
+        (Edit(ATTEMPTS, "entry.until = clock.now()  # so that", "pass  # so that"),),
+        WORKFLOW_TESTS + "test_repair.py::test_compensation_that_gave_up_at_its_first_attempt_counts_as_run",
+    ),
+    Mutation(
+        "repaired-wait-times-out-at-once",
+        "A run that has failed with WaitTimeout fails again at once when it is resumed at that wait.",
+        "4697a188",
+        (Edit(REPAIR, "resumed=repair.at", "resumed=0.0"),),
+        WORKFLOW_TESTS + "test_repair.py::test_wait_that_has_timed_out_gets_its_whole_time_again",
+    ),
+    Mutation(
+        "resume-repeats-handled-failure",
+        "resume() also repeats a step whose failure the run has caught, and its fallback.",
+        "4697a188",
+        (Edit(REPAIR, "del reopened[key]", "pass"),),
+        WORKFLOW_TESTS + "test_repair.py::test_failure_that_the_run_has_handled_keeps_its_fallback",
+    ),
+    Mutation(
+        "resume-misses-earlier-failure-of-group",
+        "A run that an exception group has ended fails again after resume() if the first error is not the oldest.",
+        "83f9c3f3",
+        (Edit("quorate.app.workflows.journal", "position=earliest", "position=errors[0].position"),),
+    ),
+    Mutation(
+        "repair-runs-code-of-queued-run",
+        "resume(from_step=) executes the code of a queued run, which has no place yet.",
+        "f9ea979a",
+        (Edit(COMPONENT, "or self._stored.record.is_queued or", "or"),),
+        LIMIT_TESTS + "test_mishaps.py::test_repair_of_a_queued_run_is_refused_without_running_its_code",
+    ),
+)
+
+OUTPUTS = (
+    Mutation(
+        "item-of-bug-replaces-right-one",
+        "Readers get an item that code with a bug has emitted, and never the one of the corrected code.",
+        "77da930b",
+        (
+            Edit(
+                OUTPUT_LOG,
+                "if replay.fault is not None:",
+                "if replay.fault is not None and not replay.can_cancel_bug():",
+            ),
+            Edit(OUTPUT_LOG, "if summary.marks:", "if summary.marks and replay.fault is None:"),
+        ),
+        WORKFLOW_TESTS + "test_outputs.py::test_item_that_a_bug_causes_does_not_replace_the_right_one",
+    ),
+    Mutation(
+        "repair-behind-gap-loses-items",
+        "Items of a run are lost by a repair behind a gap that an earlier repair has left in the positions.",
+        "77da930b",
+        (Edit(REPAIR, "min(repair.position, entries[last].position + 1)", "repair.position"),),
+        WORKFLOW_TESTS + "test_outputs.py::test_no_item_is_lost_by_a_repair_behind_a_gap_in_the_positions",
+    ),
+    Mutation(
+        "retracted-items-count-toward-maximum",
+        "A run that is stuck with too many items stays stuck after a repair that has retracted them.",
+        "77da930b",
+        (Edit(OUTPUT_LOG, "summary.last_emit = count,", "summary.last_emit = summary.count,"),),
+        WORKFLOW_TESTS + "test_outputs.py::test_run_with_too_many_items_can_begin_again_with_fewer",
+    ),
+)
+
+REQUESTS = (
+    Mutation(
+        "signals-share-idempotency-keys",
+        "A signal is dropped or refused because another signal of that run has had the same idempotency_key.",
+        "fbd87865",
+        (Edit("quorate.app.state.view", "if scopes and has_key and", "if False and"),),
+        WORKFLOW_TESTS + "test_signal_keys.py::test_two_signals_with_one_key_both_arrive_once",
+    ),
+    Mutation(
+        "late-copy-starts-erased-run",
+        "A late copy of a start that has been answered starts an erased run again.",
+        "fb613ca2",
+        (Edit(COMPONENT, "self.engine.retention.is_late_copy(context.call_id)", "False"),),
+        WORKFLOW_TESTS + "test_answers.py::test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_mark",
+    ),
+    Mutation(
+        "execute-misses-ended-run",
+        "execute() of a run that has ended raises NoSuchRun if that run is erased between its two requests.",
+        "fb613ca2",
+        (
+            Edit(
+                COMPONENT,
+                "HeldAnswer(invocation, self.engine.environment.deadlines, await self._stored.outcome())",
+                "pass",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_answers.py::test_execute_of_an_ended_run_leaves_no_gap_for_its_erasure",
+    ),
+    Mutation(
+        "execute-shows-end-that-is-not-durable",
+        "execute() raises Canceled for an operator's end of the run that has not been stored.",
+        "fb613ca2",
+        (Edit(COMPONENT, "has_ended = self._stored.record.ended is not None and", "has_ended ="),),
+        WORKFLOW_TESTS + "test_answers.py::test_execute_does_not_answer_with_an_end_that_an_operator_has_not_stored",
+    ),
+    Mutation(
+        "result-fails-when-worker-dies",
+        "result() raises ConnectionLost for a healthy run after its worker has died.",
+        "6a0a05cf",
+        (Edit(HANDLE, "except (Indeterminate, Moved,", "except (RequestTimeout, Moved,"),),
+        WORKFLOW_TESTS + "test_interruptions.py::test_result_keeps_waiting_after_the_worker_is_killed",
+    ),
+    Mutation(
+        "result-fails-while-store-is-away",
+        "result() raises CallFailed if the store cannot read a large outcome for a moment.",
+        "32b1ec30",
+        (Edit(COMPONENT, _STORE_ERRORS, "except () as error:"),),
+        WORKFLOW_TESTS + "test_interruptions.py::test_result_waits_while_the_store_cannot_read_a_large_outcome",
+    ),
+    Mutation(
+        "result-waits-for-denied-read",
+        "result() waits forever if the store denies the read of a large outcome.",
+        "8c856c08",
+        (Edit(COMPONENT, _STORE_ERRORS, "except QuorateError as error:"),),
+        WORKFLOW_TESTS + "test_interruptions.py::test_result_does_not_wait_for_a_store_that_denies_access",
+    ),
+    Mutation(
+        "repeated-start-needs-commit",
+        "After many new ids, a repeated start() tries a commit, and so waits or fails while the store takes no writes.",
+        "10ef06ee",
+        (Edit(COMPONENT, "and method is execute", "and method in (start, execute)"),),
+        WORKFLOW_TESTS + "test_new_ids.py::test_plain_start_and_observed_apps_always_load",
+    ),
+    Mutation(
+        "error-of-wrong-guess-reaches-caller",
+        "After many new ids, execute() of a run that exists raises an error that holds only for a new run.",
+        "10ef06ee",
+        (),
+        needs="an edit of core/worker/invocation.pxi: Python cannot see or clear the flag is_guessing",
+    ),
+    Mutation(
+        "wrong-guess-counts-as-error",
+        "After many new ids, metrics and traces report a repeated execute() as an error.",
+        "10ef06ee",
+        (),
+        needs="an edit of core/worker/new_keys.pxi, which decides without Python; only observers would show it",
+    ),
+    Mutation(
+        "ended-run-stays-among-problems",
+        "A run that an operator has ended while its step was failing stays in the list of what fails.",
+        "6a0a05cf",
+        (
+            Edit(
+                COMPONENT,
+                "self.engine.environment.problems.remove_key(self._activation.owned, self._activation.key)",
+                "pass",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_interruptions.py::test_run_that_an_operator_ends_leaves_no_problem",
+    ),
+)
+
+LIMITS = (
+    Mutation(
+        "rate-counts-step-before-its-code",
+        "Steps start closer together than their rate allows if middleware or the retraction of items delays some.",
+        "f9ea979a",
+        (
+            Edit(
+                ATTEMPTS,
+                "proceed = functools.partial(self._start_tickets, proceed)",
+                "self._start_tickets(lambda: None)",
+            ),
+        ),
+        LIMIT_TESTS + "test_mishaps.py::test_rate_counts_a_step_from_the_start_of_its_code",
+    ),
+    Mutation(
+        "removed-limit-stays-paused",
+        "Runs stay queued for a paused limit that no worker declares any more.",
+        "f9ea979a",
+        (Edit(KEEPER, "0.0 if is_retired else self._record.paused_until", "self._record.paused_until"),),
+        LIMIT_TESTS + "test_mishaps.py::test_pause_ends_when_no_worker_declares_the_limit",
+    ),
+    Mutation(
+        "removed-workflow-keeps-places",
+        "A limit loses the places of a workflow for good if that is removed while no worker runs, and declared again.",
+        "f9ea979a",
+        (Edit(KEEPER, "self._forget_removed_runs(runs)", "self._forget_removed_runs([])"),),
+        "tests/app/admin/test_limit_commands.py::test_places_of_a_workflow_that_was_removed_and_is_declared_again_are_returned",
+    ),
+    Mutation(
+        "operator-drops-message-of-limit",
+        "A place leaks, or a run stays queued forever, after an operator has dropped a message from or to a limit.",
+        "f9ea979a",
+        (Edit(HANDLER, "self._check_may_drop(owned, message)", "pass"),),
+        LIMIT_TESTS + "test_mishaps.py::test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it",
+    ),
+    Mutation(
+        "operator-erases-limit",
+        "Runs stay queued forever after an operator has erased the key of their limit.",
+        "f9ea979a",
+        (Edit(HANDLER, "if owned.definition.name.startswith(PREFIX):", "if False:"),),
+        LIMIT_TESTS + "test_mishaps.py::test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it",
+    ),
+    Mutation(
+        "dropping-all-stops-at-limit",
+        "Dropping all messages is refused halfway if one of them belongs to a limit.",
+        "c0f2a633",
+        (Edit("quorate.app.admin.state", 'if (id, action) == ("all", "drop"):', "if False:"),),
+        LIMIT_TESTS + "test_mishaps.py::test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it",
+        needs="the answer of the command that drops all messages",
+    ),
+    Mutation(
+        "operator-removes-limit-with-runs",
+        "Runs stay queued forever after an operator has removed their limit from a stopped app.",
+        "c0f2a633",
+        (Edit("quorate.app.admin.removal", 'if (component or "").startswith(PREFIX) and', "if False and"),),
+        "tests/app/admin/test_limit_commands.py::test_limit_with_runs_is_not_removed",
+    ),
+    Mutation(
+        "pause-is-answered-before-commit",
+        "A limit grants places although pause() has returned, because its keeper has died before the commit.",
+        "91603a12",
+        (
+            Edit(KEEPER, "raise Refused(self._activation.state.key.discarded())", "pass"),
+            Edit(KEEPER, "await batch.wait()", "pass"),
+        ),
+        LIMIT_TESTS + "test_limit.py::test_pause_and_resume_return_only_when_they_are_durable",
+    ),
+    Mutation(
+        "holders-use-up-new-rate",
+        "After a deployment has added a rate, steps wait for it as long as the holders from before run.",
+        "91603a12",
+        (Edit("quorate.app.limits.desk", "if self._has_rate and self._starts:", "if False:"),),
+        LIMIT_TESTS + "test_limit.py::test_holder_from_before_a_new_rate_does_not_use_it_up",
+    ),
+    Mutation(
+        "stuck-run-keeps-tickets",
+        "A run that becomes stuck while a step waits for a limit is still granted places, which stay unused.",
+        "3e2a04d2",
+        (Edit(DRIVER, "self._engine.parking.release(self._activation.owned, self._activation.key)", "pass"),),
+        WORKFLOW_TESTS + "test_step_limits.py::test_parked_run_that_a_signal_makes_stuck_takes_no_place",
+    ),
+    Mutation(
+        "keeper-is-closed-before-it-is-ready",
+        "The activation of a limit fails with AttributeError if its slot moves away while it reads its runs.",
+        "a8e488cd",
+        (
+            Edit(KEEPER, "self._hold = self._activation.hold(self)", "pass"),
+            Edit(
+                KEEPER,
+                "self._checking = environment",
+                "self._hold = self._activation.hold(self); self._checking = environment",
+            ),
+        ),
+    ),
+    Mutation(
+        "step-in-acquire-blocks-test-clock",
+        "The clock of a test does not advance while a step waits for a rate in acquire().",
+        "f9ea979a",
+        (
+            Edit(
+                "quorate.testing._app_workers",
+                "all(run.waits_only_for(waiting) for run in engine.busy)",
+                "not engine.busy",
+            ),
+        ),
+        LIMIT_TESTS + "test_mishaps.py::test_steps_that_wait_in_acquire_let_the_clock_advance",
+        needs="the manual clock of quorate.testing; a worker in production is not affected",
+    ),
+)
+
+MESSAGES = (
+    Mutation(
+        "signal-message-to-ended-run-fails",
+        "A signal that is sent as a message to a run that has ended is retried, and then set aside as failed.",
+        "9c7db4d6",
+        (Edit(COMPONENT, "is not None and _is_message():", "is not None and False:"),),
+        WORKFLOW_TESTS
+        + "test_step_decisions.py::test_signal_for_a_run_that_is_gone_raises_and_as_a_message_is_dropped",
+    ),
+    Mutation(
+        "dead-daemon-is-forgotten-unfenced",
+        "Rows that the last commit of a dead daemon adds late are never swept.",
+        "38a45445",
+        (Edit("quorate.app.delivery.orphans", "await self._store.take(slot_id, touched.revision)", "pass"),),
+        "tests/app/delivery/test_receipts.py::"
+        "test_place_of_a_dead_daemon_is_forgotten_only_when_its_last_commit_cannot_arrive[postgres]",
+        needs="a store that is fenced by take(), such as PostgreSQL, and not by the claims in the cluster",
+    ),
+    Mutation(
+        "scan-ends-at-short-page",
+        "With a store that returns short pages, messages of dead daemons are not found, and keys do not expire.",
+        "ed27a8be",
+        (Edit("quorate.app.state.scan", "(self.limit if self._ends_short else 1)", "self.limit"),),
+        "tests/app/cleanup/test_expiry.py::test_round_goes_on_after_a_short_page_of_a_store",
+    ),
+    Mutation(
+        "takeover-bypasses-wrapped-store",
+        "A new owner misses the runs, messages and reminders that only the due() of a user's wrapper of a store knows.",
+        "9901f742",
+        (
+            Edit(
+                "quorate.app.delivery.scheduler",
+                'hasattr(type(store), "slots_without_due")',
+                'hasattr(store, "slots_without_due")',
+            ),
+        ),
+        needs="a user's store that has its own due(), and passes unknown names on to one of Quorate's stores",
+    ),
+)
+
+_STORE_IN_HEAD = """\
+def _add_row(self, changes: Changes, name: str, data: bytes | None) -> None:
+        key, entry = self.state.key, data and msgspec.msgpack.decode(data, type=JournalEntry)
+        uses_rows = JOURNAL in (key.latest.generations or ()) or JOURNAL in changes.generations
+        if entry and (name == END or (not uses_rows and (entry.position or name == INPUT))):
+            items, item = changes.fields.get("journal", key.latest.journal), pack_entry(name, entry, self.record)
+            fits = len(entry.value) <= 1024 and len(item) + (name != END) * sum(map(len, items)) <= 2048
+            if fits and self.record.version > 1 and (key.transaction is None or key.transaction is changes):
+                changes.fields["journal"] = (*items, item)
+                return"""
+
+OTHERS = (
+    Mutation(
+        "journal-overflows-small-head",
+        "A run cannot store its steps or its end in a store that takes only small values.",
+        "fb613ca2",
+        (  # the compiled add() has the bound, so this puts the entries that it has turned away into the head
+            Edit(
+                STORED, "def _add_row(self, changes: Changes, name: str, data: bytes | None) -> None:", _STORE_IN_HEAD
+            ),
+        ),
+        WORKFLOW_TESTS + "test_answers.py::test_run_ends_in_a_store_that_takes_only_small_heads",
+    ),
+    Mutation(
+        "erasure-is-reported-overdue",
+        "Health reports overdue reminders while ended runs wait for the next batch of their erasure.",
+        "4fd0be31",
+        (Edit("quorate.app.workflows.retention", "LATE_SHARE, LATE_SECONDS_MAX)", "LATE_SHARE, 60.0)"),),
+    ),
+    Mutation(
+        "run-rounds-unlike-step",
+        "A Decimal is rounded in run() with Python's default context, and in steps with that of the app.",
+        "f5225562",
+        (
+            Edit(
+                REPLAY,
+                "instance.__init__()",
+                "import decimal; decimal.setcontext(decimal.Context()); instance.__init__()",
+            ),
+        ),
+        WORKFLOW_TESTS + "test_silent_replay.py::test_run_rounds_as_a_step_does",
+    ),
+    Mutation(
+        "enum-name-gets-no-owner",
+        "No run starts if the name of its workflow is a member of a (str, Enum) class.",
+        "db4f3398",
+        (
+            Edit("quorate.app.model.definition", "str.__str__(name or cls.__name__)", "name or cls.__name__"),
+            Edit(COMPONENT, "str.__str__(name) if isinstance(name, str) else name", "name"),
+        ),
+        "tests/app/core/test_compiled_calls.py::test_name_may_be_a_member_of_an_enum_that_is_formatted_with_its_class",
+    ),
+    Mutation(
+        "repair-repeats-log",
+        "resume() of a failed run writes lines of q.logger from its trial replays.",
+        "83f9c3f3",
+        (Edit(REPAIR, "kept, seen=sys.maxsize)", "kept)"),),
+    ),
+    Mutation(
+        "reload-repeats-log",
+        "A line of q.logger appears twice in a test that replays after each outcome.",
+        "83f9c3f3",
+        (Edit(DRIVER, "entries, seen=seen)", "entries)"),),
+        needs="run_app(replay=True); a worker in production is not affected",
+    ),
+    Mutation(
+        "check-writes-log",
+        "The check of a deployment writes the lines of q.logger that lie behind a run's last outcome.",
+        "d5ada1c4",
+        (Edit("quorate.app.workflows.checking", "journal.entries, seen=sys.maxsize)", "journal.entries)"),),
+    ),
+    Mutation(
+        "log-of-step-lacks-run-id",
+        "The lines of q.logger in a step lose the run's id after a check or a move has freed a replay of that run.",
+        "67004328",
+        (
+            Edit(
+                REPLAY,
+                "program, instance = self.program, self.instance",
+                "program, instance = self.program, self.instance; import weakref; "
+                'vars(program).setdefault("replays", weakref.WeakValueDictionary())[self._record.incarnation] = self',
+            ),
+            Edit(
+                "quorate.app.workflows.logs",
+                "context.run_id",
+                'getattr(context.program.replays.get(context.step_id.partition("-")[0]), "id", "")',
+            ),
+        ),
+        needs="the text of log records",
+    ),
+    Mutation(
+        "error-is-recognized-by-name",
+        "The reason of a stuck run is wrong if the name or the text of its error resembles one of asyncio.",
+        "f5225562",
+        (
+            Edit(
+                "quorate.app.workflows.bugs",
+                "while members := members_of(error):",
+                'while members := "ExceptionGroup" in type(error).__name__ and error.exceptions:',
+            ),
+            Edit(
+                "quorate.app.workflows.bugs",
+                "type(error) is RuntimeError and _is_from_asyncio(error)",
+                'isinstance(error, RuntimeError) and "different" in reason and "loop" in reason',
+            ),
+        ),
+        WORKFLOW_TESTS + "test_silent_replay.py::test_error_is_recognized_by_its_class",
+        needs="the text of a stuck run's reason",
+    ),
+    Mutation(
+        "canceled-stop-leaks-keys",
+        "The active keys of a worker whose stop is canceled are never freed.",
+        "fb613ca2",
+        (Edit("quorate.app.runtime.host", "set_collected(activation, True)", "pass"),),
+        "tests/app/runtime/test_collector.py::test_collector_sees_the_keys_of_a_worker_whose_stop_was_canceled",
+        needs="the garbage collector's view of the process",
+    ),
+)
+
+OLD_BUGS = (*CANCELS, *TIME, *DEPLOYMENTS, *MOVES, *REPAIRS, *OUTPUTS, *REQUESTS, *LIMITS, *MESSAGES, *OTHERS)
