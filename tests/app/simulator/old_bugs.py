@@ -249,7 +249,7 @@ DEPLOYMENTS = (
     ),
     Mutation(
         "changed-type-refuses-open-call",
-        "A run is stuck if the type of a call's argument changes after the call has run, but before the run knows that.",
+        "A run is stuck if the type of a call's argument changes after the call has run, but before the run knows it.",
         "447af54f",
         (Edit(ATTEMPTS, "extra.shape = step.shape", "pass"),),
         WORKFLOW_TESTS
