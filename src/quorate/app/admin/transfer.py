@@ -6,7 +6,6 @@ lets workers in. An interrupted copy is marked as such in the target, so a retry
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +17,7 @@ from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import FORMAT, for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
@@ -140,7 +140,7 @@ class Transfer:
         if not registration.is_complete:
             raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
         self._check_unbound(app, registration.identity)
-        cluster = secrets.token_hex(16)
+        cluster = random_id(16)
         app.postpones_expiry = True  # the former cluster may have known of an import
         components, format = without_markers(registration.components)
         app.format = max(app.format, format)
@@ -177,7 +177,7 @@ class Transfer:
         )
         if origin is not app:
             await app.redeclare(components)
-        cluster = secrets.token_hex(16)
+        cluster = random_id(16)
         store: BulkStore = app.rows()
         if catalog is not None and registration is not None:
             await catalog.assign(registration, cluster, is_complete=False)

@@ -20,6 +20,7 @@ from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
@@ -72,7 +73,7 @@ class Caller(BaseCaller):
     _extensions: Extensions
 
     def __init__(self, watcher: TableWatcher, peers: Peers, extensions: Extensions) -> None:
-        super().__init__(os.urandom(8).hex(), watcher.table, peers.by_worker, extensions)
+        super().__init__(random_id(8), watcher.table, peers.by_worker, extensions)
         self._loop = asyncio.get_running_loop()
         self._watcher = watcher
         self._peers = peers
@@ -155,7 +156,7 @@ class Caller(BaseCaller):
         Later calls must not declare a call finished while a part of it may still be running, or its nested calls would
         be refused as late copies. And too many slow calls would keep keys from dropping the results of later ones.
         """
-        self._name, self._idempotent_calls = os.urandom(8).hex(), {}
+        self._name, self._idempotent_calls = random_id(8), {}
 
     def _error_of(self, call: Call, answer: Answer) -> QuorateError:
         """Return the error for an answer that is not a reply."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import secrets
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final, cast, final
 
 from msgspec.structs import replace
 
+from quorate.app.core.entropy import random_id
 from quorate.app.indexes.builds import Build, Builds, Misfit, plan, read_builds, write_builds
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
@@ -112,7 +112,7 @@ class Builder:
         offers = [worker.offers[self._name].indexes for worker in workers if self._name in worker.offers]
         if not offers:
             raise Moved("this worker has lost its session")
-        new = plan(builds, offers, secrets.token_hex(8))
+        new = plan(builds, offers, random_id(8))
         if new != builds:
             await self._guard.require("q.Index", 3)
         elif builds.next is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Callable
 from threading import get_ident
@@ -12,6 +11,7 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.entropy import random_fraction
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.model.context import current
@@ -69,8 +69,7 @@ class IndexClient:
 
     async def _search_once(self, request: SearchRequest, result: Any, deadline: float) -> Any:
         workers, local = able_workers(self.watcher.table, request), self.local_worker()
-        random.shuffle(workers)
-        workers.sort(key=lambda name: name != local)
+        workers.sort(key=lambda name: (name != local, random_fraction()))
         reason: Exception | None = None
         for worker in workers:
             try:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass
 from typing import Final, final
 
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.core.entropy import random_fraction
 from quorate.app.model.clock import Clock
 from quorate.errors import InvalidArgument
 
@@ -66,11 +66,7 @@ class Retry:
         * ``clock``: the clock of the app. Under a test's clock the pause is not shortened at random.
         """
         seconds = backoff(failures, self.pause, self.pause_max)
-        return seconds if clock.is_manual else seconds * (1 - JITTER * _random.random())
-
-
-_random: Final = random.SystemRandom()
-"""The global generator belongs to the user, and a fork would copy its state."""
+        return seconds if clock.is_manual else seconds * (1 - JITTER * random_fraction())
 
 
 class RetryAfter(Exception):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import secrets
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from typing import Final, Protocol, TypeVar, final
 import msgspec
 
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
+from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.slots import SlotId
@@ -296,7 +296,7 @@ class KeyState(BaseKeyState):
         has_erasing_format = storage.formats.has_erasing_format
         note_write(changes, self.latest, self.slot.expire if has_erasing_format else None, storage.clock.now())
         if has_erasing_format and changes.messages and not self.latest.sent:
-            changes.fields["series"] = secrets.randbits(62) + 1
+            changes.fields["series"] = random_bits(62) + 1
 
     def _bundle(self, head: Head, changes: Changes) -> Batch:
         """Store more reminders than fit into a commit as one entry, and then expand that entry."""

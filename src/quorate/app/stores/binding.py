@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
@@ -22,6 +21,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
@@ -261,7 +261,7 @@ async def _register_first(client: Client, catalog: Catalog) -> StoreRecord:
     registration = await catalog.register()
     if registration.cluster and (await read_record(client))[0] is None:
         raise _other_cluster(catalog)
-    wanted = StoreRecord(identity=registration.identity, shown=catalog.shown, cluster=secrets.token_hex(16))
+    wanted = StoreRecord(identity=registration.identity, shown=catalog.shown, cluster=random_id(16))
     return await _record_first(client, catalog.app, wanted)
 
 

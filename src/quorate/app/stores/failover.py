@@ -16,7 +16,6 @@ This file must not import asyncpg.
 from __future__ import annotations
 
 import logging
-import secrets
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol, final
 
@@ -24,6 +23,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import CLAIMS
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import ConfigError, Indeterminate, NotHappened, Unreachable, Unsupported
@@ -202,5 +202,5 @@ def _is_same(one: DatabaseServer, other: DatabaseServer) -> bool:
 
 async def current_revision(client: Client) -> int:
     """Return a revision that no existing epoch exceeds. Only a write returns the current revision on every service."""
-    committed = await commit_with_reserve(client.transaction().then(op.put("store-opened", secrets.token_bytes(8))))
+    committed = await commit_with_reserve(client.transaction().then(op.put("store-opened", random_id(4).encode())))
     return committed.revision

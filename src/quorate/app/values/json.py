@@ -21,7 +21,6 @@ import contextlib
 import functools
 import json
 import math
-import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,6 +30,7 @@ from typing import Annotated, Any, Final, Protocol, TypeAlias, final, get_args
 
 import msgspec
 
+from quorate.app.core.entropy import random_id
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import item_kinds
@@ -432,7 +432,7 @@ class _Reader:
         """Refuse a field that its type ignores. A type may also leave out a field because it has the default value."""
         for position in self._places:
             is_missing = position not in echo and isinstance(echo.get(position[:-1]), dict)
-            if is_missing and self._keeps(value, position, f"probe {os.urandom(8).hex()}") is False:
+            if is_missing and self._keeps(value, position, f"probe {random_id(8)}") is False:
                 field = f"{self._name}{_shown(position)}".removeprefix(".")
                 advice = "check its spelling, and write the name of a field instead of its alias"
                 raise _invalid(field, f"unknown field {field}: {advice}")

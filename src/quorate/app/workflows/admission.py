@@ -9,9 +9,9 @@ A queued run is a waiting run without a timer, so nothing loads its code. ``limi
 
 from __future__ import annotations
 
-import os
 from typing import Any, Final
 
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import Error
 from quorate.app.limits.limit import Limit
 from quorate.app.workflows.journal import StartOptions
@@ -73,9 +73,7 @@ def _is_late(stored: StoredRun, now: float) -> bool:
 
 async def _enqueue(stored: StoredRun, program: Program, since: float) -> None:
     assert program.limit is not None, "the workflow has a limit"
-    await stored.save(
-        is_queued=True, is_waiting=True, limit=program.limit.name, token=os.urandom(4).hex(), queued_at=since
-    )
+    await stored.save(is_queued=True, is_waiting=True, limit=program.limit.name, token=random_id(4), queued_at=since)
     await stored.tell_limit("enqueue", stored.record.group, stored.record.priority, since)
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from typing import Final, Protocol, final
 
 import msgspec
 
 from quorate.app.core._core import Deadlines
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.replay import Fault
 
@@ -63,7 +63,7 @@ class DetachedAttempts:
 
     def add(self, attempt: LocalAttempt) -> str:
         """Keep an attempt, and return its token."""
-        token = os.urandom(12).hex()
+        token = random_id(12)
         self.attempts[token] = attempt
 
         def expire_later(_: object) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
 
+from quorate.app.core.entropy import random_id
 from quorate.app.workflows.engine import Engine
 from quorate.app.workflows.output_log import BATCH_BYTES, TOO_MANY, OutputLog, take_batch
 from quorate.app.workflows.program import StepContext
@@ -36,7 +36,7 @@ class Emitter:
         self._step = step
         self._context = context
         self._is_stopped = is_stopped
-        self._id = os.urandom(6).hex()
+        self._id = random_id(6)
         self._pending: list[tuple[str, bytes]] = []
         self._pending_bytes = self._index = 0
         self._sender: asyncio.Task[None] | None = None

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from typing import Any, Final, final
 
 import msgspec
 
 from quorate.app.core._core import BaseStoredRun, Changes, TooLarge, pack_entry
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import (
     END,
@@ -179,7 +179,7 @@ class StoredRun(BaseStoredRun):
         if self.outputs is not None:
             await self.outputs.restart()
         await self.save(
-            incarnation=os.urandom(12).hex(), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
+            incarnation=random_id(12), status="running", is_waiting=False, steps=0, passed=-1, patches=(),
             known_patches=self._program.patches, cancel="requested" if self.record.cancel == "requested" else "",
             timer=None, waits=(), reason="", line="", patch_marks={}, generation=0, repairs=(),
             has_ignored_cancel=self.record.has_ignored_cancel or self.record.cancel == "raised",
@@ -212,7 +212,7 @@ class StoredRun(BaseStoredRun):
         record, address = self.record, self.state.key.address
         data = _encode((name_run(address.component, record.token, address.key.decode()), *arguments))
         await self.state.send(
-            StoredMessage(os.urandom(12).hex(), PREFIX + record.limit, b"", "", method, data, self._clock.now())
+            StoredMessage(random_id(12), PREFIX + record.limit, b"", "", method, data, self._clock.now())
         )
 
     async def outcome(self) -> JournalEntry:
@@ -286,7 +286,7 @@ class StoredRun(BaseStoredRun):
 
     async def _send(self, parent: Parent) -> None:
         arguments = msgspec.msgpack.encode((parent.incarnation, parent.step, await self.outcome()))
-        id, now = os.urandom(12).hex(), self._clock.now()
+        id, now = random_id(12), self._clock.now()
         await self.state.send(
             StoredMessage(id, parent.workflow, parent.key, "", "child_ended", arguments, now, self.record.headers)
         )

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import secrets
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.stores.postgres.schema import CREATE, REWRITE, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
@@ -131,7 +131,7 @@ class Catalog:
                     raise
         query = f"INSERT INTO {{schema}}.quorate_apps (name, identity) SELECT $1, $2 {_DURABLY} ON CONFLICT DO NOTHING"
         while (registration := await self.find()) is None:
-            await self._database.fetch(query, self.app, secrets.token_hex(16))
+            await self._database.fetch(query, self.app, random_id(16))
         return registration
 
     async def claim(self, cluster: str) -> str:

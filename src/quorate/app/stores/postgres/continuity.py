@@ -15,11 +15,11 @@ import contextvars
 import copy
 import functools
 import itertools
-import secrets
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias, final
 
+from quorate.app.core.entropy import random_id
 from quorate.app.stores.failover import DatabaseServer, Fence
 from quorate.app.stores.postgres.schema import WRITER_DAYS
 from quorate.errors import Indeterminate, QuorateError, Unreachable
@@ -72,7 +72,7 @@ class Continuity:
         self._run = ""
         """The run of ``server``, or empty while it has to be checked again."""
         self._attaching: asyncio.Task[QuorateError | None] | None = None
-        self._id = secrets.token_hex(8)
+        self._id = random_id(8)
         self._numbers = itertools.count(1)
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""
