@@ -11,6 +11,7 @@ import datetime
 import decimal
 import dis
 import enum
+import functools
 import inspect
 import logging
 import sys
@@ -210,12 +211,13 @@ def _annotations(cls: type) -> dict[str, Any]:
         raise
 
 
-def _assigned(code: object) -> Iterator[str]:
-    """Yield the names of the attributes that a function assigns, also in its inner functions."""
-    if isinstance(code, types.CodeType):
-        yield from (step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
-        for constant in code.co_consts:
-            yield from _assigned(constant)
+@functools.lru_cache(maxsize=1024)  # all workflows and limits inherit the same methods, and disassembling is slow
+def _assigned(code: types.CodeType | None) -> frozenset[str]:
+    """Return the names of the attributes that a function assigns, also in its inner functions."""
+    if code is None:
+        return frozenset()
+    names = frozenset(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
+    return names.union(*map(_assigned, filter(inspect.iscode, code.co_consts)))
 
 
 def _resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
