@@ -35,6 +35,10 @@ def make_app(slots=8, name="ledger"):
             await self.add(-cents)
             await self.send(Account.at(to).deposit, cents)
 
+        @q.call
+        async def give(self, to: str, cents: int) -> None:
+            await self.send(Account.at(to).deposit, cents)
+
         @q.call(idempotent=True)
         async def note(self, name: str, text: bytes) -> None:
             await self.state.map("notes", bytes).put(name, text)

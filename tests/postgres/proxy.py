@@ -12,7 +12,10 @@ ANNA = b"anna".hex().encode()
 
 
 class Proxy:
-    """``fault`` is "lose request", "lose answer", "delay request" or "delay sync". Delays last until ``release``."""
+    """``fault`` is "lose request", "lose answer", "hang up", "delay request" or "delay sync".
+
+    Delays last until ``release``. "hang up" does not wait for the answer that it loses.
+    """
 
     def __init__(self, postgres, store):
         self.fault = None
@@ -64,9 +67,9 @@ class Proxy:
         if fault == "delay sync":
             server.write(request.removesuffix(SYNC))
             request = SYNC
-        if fault == "delay request":
+        if fault in ("delay request", "hang up"):
             client.close()
-        if fault != "lose answer":
+        if fault.startswith("delay"):
             await self.release.wait()
         server.write(request)
         await self.answered.wait()

@@ -248,6 +248,32 @@ def test_connection_lost_during_commit(postgres, url, store, fault, method):
     assert deposit(url, store, 0) == expected
 
 
+def test_message_of_a_commit_that_lands_late_is_delivered_without_a_request(postgres, url, store, schema):
+    def set_standby(name):
+        postgres.sql(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'", "SELECT pg_reload_conf()")
+
+    async def ask(query):
+        return await asyncio.to_thread(postgres.sql, query)
+
+    waits = f"FROM pg_stat_activity WHERE usename = '{schema}' AND wait_event IN ('SyncRep', 'transactionid')"
+
+    async def main():
+        async with Proxy(postgres, store) as proxy, app.run(url, store=proxy.url, ttl=PATIENCE):
+            await account("anna").deposit(10)
+            await asyncio.to_thread(set_standby, "slow")
+            try:
+                await eventually(lambda: ask("SHOW synchronous_standby_names"), "slow")
+                proxy.fault = "hang up"
+                with pytest.raises(CallFailed, match=r"raised Indeterminate"):
+                    await account("anna").give("bank", 10)
+                await eventually(lambda: ask(f"SELECT count(*) {waits}"), "2")  # the commit, and the fence behind it
+            finally:
+                await asyncio.to_thread(set_standby, "")
+            await eventually(account("bank").balance, 10)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("fault", ["delay sync", "delay request"])
 def test_owner_paused_during_a_write_does_not_block_its_successor(
     postgres, url, store, start_workers, monkeypatch, fault

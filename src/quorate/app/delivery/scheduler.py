@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Any, Final, Protocol, TypeAlias, final
 
 from quorate.app.core.records.runs import ERASURE, is_for_next_owner
+from quorate.app.delivery.doubts import Doubts
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
@@ -70,6 +71,7 @@ class Scheduler:
         self._environment = environment
         self._clock = environment.runtime.clock
         self._dispatcher = dispatcher
+        self._doubts = Doubts(environment.tasks)
         self.kinds: Final[dict[EntryKind, WorkKind]] = {}
         self._scheduled: TimerHeap[WorkItem] = TimerHeap(self._clock, self._on_due)
         self._unread: TimerHeap[tuple[OwnedSlot, Part]] = TimerHeap(self._clock, lambda part, at: self.read(*part, at))
@@ -83,7 +85,7 @@ class Scheduler:
     @property
     def is_idle(self) -> bool:
         """Whether the scheduler is idle until its next timer."""
-        return not self._reading and self._scheduled.is_idle and self._unread.is_idle
+        return not self._reading and self._scheduled.is_idle and self._unread.is_idle and self._doubts.is_idle
 
     @property
     def is_reading(self) -> bool:
@@ -138,6 +140,10 @@ class Scheduler:
             else:
                 is_at_rest = item.state in ("stored", "scheduled")  # decoding the receiver takes time
                 self._dispatcher.take(item, kind.receiver_of(entry) if is_at_rest else None)
+
+    def doubted(self, owned: OwnedSlot, key: bytes) -> None:
+        """Have the commit of a key fenced off. Its work is scheduled after that."""
+        self._doubts.add(owned, key)
 
     def _schedule_erasure(self, owned: OwnedSlot, due: float) -> None:
         """Each run ends with this. Nearly always, an earlier run has scheduled the item or the reading of its slot."""

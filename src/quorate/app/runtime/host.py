@@ -67,6 +67,7 @@ class StoredWork(Protocol):
     def own(self, owned: OwnedSlot) -> None: ...
     def disown(self, owned: OwnedSlot) -> None: ...
     def written(self, owned: OwnedSlot, key: bytes, entries: Iterable[Entry], is_certain: bool) -> None: ...
+    def doubted(self, owned: OwnedSlot, key: bytes) -> None: ...
 
 
 class StoredWorkReceiver(Protocol):
@@ -418,8 +419,8 @@ class Host(BaseHost):
 
     def own(self, slot_id: SlotId, epoch: int) -> None:
         """Take over a slot that this worker has claimed."""
-        definition = self.definitions[slot_id[0]]
-        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self.storage, self._stored_work.written)
+        definition, work = self.definitions[slot_id[0]], self._stored_work
+        owned = self.owned[slot_id] = OwnedSlot(definition, slot_id[1], epoch, self.storage, work.written, work.doubted)
         owned.is_adopted = slot_id in self.orphans
         self._announce(slot_id)
         definition.extensions.count("slot_taken", definition.name)

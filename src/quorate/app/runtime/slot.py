@@ -29,11 +29,14 @@ class OwnedSlot(BaseOwnedSlot):
         epoch: int,
         storage: Storage,
         written: Callable[[OwnedSlot, bytes, Iterable[Entry], bool], None],
+        doubted: Callable[[OwnedSlot, bytes], None],
     ) -> None:
         self.definition = definition
         self.slot_id: SlotId = (definition.name, slot)
         self.epoch = epoch
-        self.state = SlotState(storage, self.slot_id, epoch, functools.partial(written, self))
+        self.state = SlotState(
+            storage, self.slot_id, epoch, functools.partial(written, self), functools.partial(doubted, self)
+        )
         self.is_adopted = False
         """Whether it is the slot of a daemon that is gone, which this worker owns only to empty its outbox."""
         self.closing = False

@@ -125,21 +125,26 @@ class SlotState:
     """The keys of one owned slot that are in use.
 
     ``written`` is called with the entries of each commit that may have been stored, and with whether that is certain.
+    ``doubted`` is called with each key whose commit has an unknown outcome, and has to see that the key is loaded.
     """
 
     __slots__ = (
-        "_is_taken", "can_preload", "epoch", "expire", "indexer", "is_compact", "keys", "since", "slot_id", "storage",
-        "written",
+        "_is_taken", "can_preload", "doubted", "doubts", "epoch", "expire", "indexer", "is_compact", "keys", "since",
+        "slot_id", "storage", "written",
     )  # fmt: skip
 
     def __init__(
-        self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None]
-    ) -> None:
+        self, storage: Storage, slot_id: SlotId, epoch: int, written: Callable[[bytes, Iterable[Entry], bool], None],
+        doubted: Callable[[bytes], None],
+    ) -> None:  # fmt: skip
         self.storage = storage
         self.slot_id = slot_id
         self.epoch = epoch
         self.since = storage.clock.now()
         self.written = written
+        self.doubted = doubted
+        self.doubts: dict[bytes, list[tuple[Kind, bytes]]] = {}
+        """For each key that is in doubt, the timed entries that its commit may store."""
         self.expire = storage.expiries.get(slot_id[0])
         self.indexer = storage.indexers.get(slot_id[0])
         self.is_compact = False
@@ -261,6 +266,12 @@ class KeyState(BaseKeyState):
             else:
                 self.committed = self.latest = head
                 self._in_doubt = False
+        # A read before the fence may have overtaken the commit, so all that it has found is void.
+        self._check_again(self.slot.doubts.pop(self.address.key))
+
+    def _check_again(self, names: list[tuple[Kind, bytes]]) -> None:
+        soon = self.slot.storage.clock.now() + RECHECK_SECONDS
+        self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)
 
     async def get(self, kind: Kind, name: bytes, *, pending: bool = True) -> Entry | None:
         """Return an entry, by default as it will be after the pending commits."""
@@ -385,9 +396,12 @@ class KeyState(BaseKeyState):
         self.is_loaded, self._cache = False, None
         self._in_doubt = isinstance(error, Indeterminate)
         # These entries must be checked again: they may be stored, or an attempt has seen their pending deletion.
-        soon = self.slot.storage.clock.now() + RECHECK_SECONDS
         names = [name for failed in (batch, *discarded) for name in failed.entries if name[0] in TIMED]
-        self.slot.written(self.address.key, [Entry(*name, b"", soon) for name in names], False)
+        if self._in_doubt:
+            self.slot.doubts[self.address.key] = names
+            self.slot.doubted(self.address.key)
+        else:
+            self._check_again(names)
         batch.finish(error)
         for later in discarded:
             later.finish(self.discarded())

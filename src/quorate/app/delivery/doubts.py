@@ -1,0 +1,72 @@
+"""Settles the commits whose outcome is unknown, without waiting for the next call of their keys.
+
+Such a commit may still arrive, so a read that finds none of its messages or reminders proves nothing. Loading the key
+fences the commit off by a write of the head, and ``state/key.py`` then reports its stored work again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from typing import Final, final
+
+from quorate.app.model.retry import backoff
+from quorate.app.runtime.slot import OwnedSlot
+from quorate.app.runtime.tasks import Tasks
+
+__all__ = ["Doubts"]
+
+FENCES_AT_ONCE: Final = 64
+PAUSE_SECONDS: Final = 0.1
+PAUSE_SECONDS_MAX: Final = 5.0
+"""The pause before a round of fences doubles while fences fail."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Doubts:
+    """The keys of one worker that are in doubt. Each stays until it is fenced, or until its slot closes."""
+
+    def __init__(self, tasks: Tasks) -> None:
+        self.is_idle = True
+        """Whether no key is in doubt, or the store has refused the last fences."""
+        self._tasks = tasks
+        self._waiting: dict[tuple[OwnedSlot, bytes], None] = {}
+        self._is_running = False
+
+    def add(self, owned: OwnedSlot, key: bytes) -> None:
+        """Fence a key in the background."""
+        self._waiting[owned, key] = None
+        if not self._is_running:
+            self._is_running, self.is_idle = True, False
+            self._tasks.start(self._fence_all())
+
+    async def _fence_all(self) -> None:
+        failures = 0
+        while self._waiting:
+            await asyncio.sleep(backoff(failures + 1, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
+            left, has_failed = len(self._waiting), False
+            while left > 0:
+                keys = list(itertools.islice(self._waiting, min(left, FENCES_AT_ONCE)))
+                is_settled = await asyncio.gather(*itertools.starmap(self._fence, keys))
+                has_failed |= not all(is_settled)
+                left = left - len(keys) if any(is_settled) else 0  # a store that is down is not asked for each key
+            failures, self.is_idle = failures + 1 if has_failed else 0, has_failed
+        self._is_running, self.is_idle = False, True
+
+    async def _fence(self, owned: OwnedSlot, key: bytes) -> bool:
+        """Return whether the doubt is over. A key that fails waits behind the others."""
+        del self._waiting[owned, key]
+        if owned.closing or key not in owned.state.doubts:  # the next owner fences the whole slot
+            return True
+        try:
+            with contextlib.closing(owned.open(key)) as state:
+                await state.load()
+        except Exception as error:  # a custom store may raise anything, and health reports the outage
+            _log.debug("cannot settle a commit of %s yet: %s", owned.describe(key), error)
+            self._waiting[owned, key] = None
+            return False
+        return True
