@@ -264,3 +264,26 @@ async def test_patched_code_follows_the_old_branch_that_a_rollback_has_taken():
             await stopping
             assert (await New.at("a").status()).status != "stuck"
             assert (await New.at("a").result(timeout=PATIENCE), log) == ("old", ["old"])
+
+
+@in_world(workers=2)
+async def test_patch_before_a_step_that_is_handed_over_is_false(world, monkeypatch):
+    """The code has the patch's name in both versions, and a setting decides whether it asks."""
+
+    async def script(self, input):
+        await self.do("first")
+        if is_new and self.patched("screening"):
+            await self.do("screen")
+        return await self.do("gate")
+
+    is_new = False
+    monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "patches", ("screening",))
+    run = await world.start(script)
+    await world.gates["gate"].reached()
+    is_new = True
+    _, stopping = await begin_stop(world, run)
+    await until(lambda: owner_of(world, run) is not None and bool(owner_of(world, run).engine.busy))
+    world.gates["gate"].open()
+    await stopping
+    assert (await run.status()).status != "stuck"
+    assert (await run.result(timeout=PATIENCE), world.log) == ("GATE", ["first", "gate"])

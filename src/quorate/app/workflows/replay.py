@@ -137,6 +137,8 @@ class Replay(BaseReplay):
     """The position behind which the code has last emitted an item, and how many it has emitted there."""
     _stored = _last_commit = -1
     """The positions of the last stored outcome and of the first in its commit, if the run has been loaded."""
+    _open_steps: frozenset[str] = frozenset()
+    """The keys of the steps and calls that have a stored entry, but no outcome."""
     _seen = -1
     """The last position behind which the code has certainly run before."""
     _bug: Fault | None = None
@@ -186,6 +188,7 @@ class Replay(BaseReplay):
         self._stored = outcomes[-1][1].position if outcomes else 0
         self._last_commit = next((entry.position for _, entry in reversed(outcomes) if not entry.shares_commit), 0)
         self._seen = min(max(self._last_commit - 1, self._record.passed, seen), self._stored)
+        self._open_steps = frozenset(key for key, entry in items[:open_count] if entry.kind in ("step", "call", "read"))
         self.begin(input)
         # Behind a bug, the journal may have outcomes of open steps that no code has acted on, and then a cancel.
         acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
@@ -592,7 +595,9 @@ class Replay(BaseReplay):
             if self.position < self._last_commit or self.position <= self._record.passed:
                 is_new = False
             else:  # after the last commit, the old code may have passed this point without storing anything
-                is_new = self.position > self._stored or name in self._record.known_patches
+                # A new branch is stored before any step starts, so an open step that lies ahead has begun without it.
+                has_gone_on = not self.steps.keys() >= self._open_steps
+                is_new = self.position > self._stored or (name in self._record.known_patches and not has_gone_on)
             if self.is_unloaded:
                 return is_new
             patches.decide(name, is_new, self.position)
