@@ -213,19 +213,24 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
             "with `quorate app runs`"
         )
 
-    async def erase() -> None:
-        if owned.closing:
-            raise Moved(f"the slot of {owned.definition.name} is moving; try again")
+    async def refuse_open_run() -> None:
         with contextlib.closing(owned.open(key)) as state:
             if owned.definition.is_workflow and await is_open_run(state):
                 raise Rejected(  # its parents would wait forever
                     f"{owned.describe(key)} has not ended, so nothing was changed: cancel or end it with "
                     "`quorate app runs` first"
                 )
+
+    async def erase() -> None:
+        if owned.closing:
+            raise Moved(f"the slot of {owned.definition.name} is moving; try again")
+        await refuse_open_run()
+        with contextlib.closing(owned.open(key)) as state:
             await StateView(state, owned.definition).erase()
         host.environment.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 
+    await refuse_open_run()  # also before the deactivation, which would interrupt its steps
     await host.between_instances(owned, key, erase, start_by)
 
 

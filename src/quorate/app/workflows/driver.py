@@ -300,6 +300,7 @@ class Driver(BaseDriver):
             entries = await self._read(await self._stored.reader())
             if self.state == "loading" and not self._steps.collect(entries, cancel=True):
                 await apply_repair(self._stored, entries, self._create_replay, self._in_turn)
+                self._engine.environment.problems.remove_key(self._activation.owned, self._activation.key)
 
     # Commits
 

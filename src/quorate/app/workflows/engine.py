@@ -122,11 +122,22 @@ class Engine(BaseEngine):
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
-            has_collectors = len(self.table.workers) > 1
-            is_awaited = self.detached.attempts and has_collectors
-            if not (is_awaited or self.confirmations or any(run.has_attempts for run in self.busy)):
+            detached, has_others = self.detached.attempts.values(), len(self.table.workers) > 1
+            is_awaited = any(has_others or not attempt.task.done() for attempt in detached)  # another worker may join
+            # A run that has just moved here may wait for an attempt in a worker that is stopping too.
+            may_collect = has_others and self._is_loading()
+            if not (is_awaited or may_collect or self.confirmations or any(run.has_attempts for run in self.busy)):
                 return
             await asyncio.sleep(FINISH_POLL_SECONDS)
+
+    def _is_loading(self) -> bool:
+        """Return whether runs that have work to do are still being found or loaded."""
+        scheduler = self.dispatcher.scheduler
+        return scheduler.is_reading or any(
+            item.entry_kind == "reminder" and item.owned.definition.is_workflow and not item.owned.closing
+            for item in scheduler.items.values()
+            if item.state in ("queued", "starting", "running")
+        )
 
     def retry_time(self) -> float:
         """Return when a run whose commit was refused is loaded again. The pauses double while no commit succeeds."""

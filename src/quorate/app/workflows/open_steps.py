@@ -52,9 +52,17 @@ class OpenSteps(BaseOpenSteps):
                 replay.refuse(f"the code does not reach {entry.name} at {entry.line}, which is running", entry.line)
             elif entry.runner is None and key in replay.steps and not entry.position:
                 self.pause(key, entry)
-        self.collect(entries, cancel=False)
+        if self.collect(entries, cancel=False):  # one that ends before the first launch must not look like a new step
+            replay.changed = [
+                key for key in replay.changed if key not in self.running or replay.steps[key].is_abandoned
+            ]
         parking, activation = self.site.engine.parking, self.site.activation
         parking.release(activation.owned, activation.key, kept=() if replay.fault else replay.steps)
+        if not (problems := self.site.engine.environment.problems).is_empty:
+            # A failure whose commit was lost is not in the step's entry, so its success would not remove it.
+            failing = {entry.name for entry in self.paused.values() if entry.failures}
+            for name in {step.name for step in replay.steps.values()} - failing:
+                problems.remove(activation.owned, activation.key, name)
 
     def collect(self, entries: Mapping[str, JournalEntry], *, cancel: bool) -> bool:
         """Wait for the attempts that go on in other workers, or cancel them. Returns whether there are any."""
