@@ -47,7 +47,7 @@ from quorate.app.workflows.program import Program
 from quorate.app.workflows.reading import JournalReader
 from quorate.app.workflows.repair import apply_repair
 from quorate.app.workflows.replay import Fault, Replay
-from quorate.app.workflows.stored import StoredRun
+from quorate.app.workflows.stored import DEADLINE, StoredRun
 from quorate.app.workflows.waits import Waits, entry_of
 from quorate.errors import Indeterminate, Moved, QuorateError
 
@@ -187,6 +187,9 @@ class Driver(BaseDriver):
             self.stop()
         elif fault is not None and self.is_loaded:
             self.replay.refuse(fault.reason, fault.line)
+
+    def _must_not_complete(self) -> bool:
+        return self._stored.is_finalized and self._is_cancel_due()
 
     def _count_failure(self, outcome: JournalEntry) -> None:
         if outcome.error is not None and outcome.error.kind != "declared" and self._stored.record.status == "failed":
@@ -384,6 +387,8 @@ class Driver(BaseDriver):
         """Write the next events, and as many finished attempts as fit."""
         stored, steps, now, size = self._stored, self._steps, self._engine.clock.now(), 0
         if self._is_cancel_due():  # an event comes first, because another outcome may end its wait
+            if not stored.record.cancel:  # the deadline has passed, and its reminder must not cancel the run again
+                await stored.state.set_reminder(DEADLINE, None)
             fields["cancel"] = "raised"
             outcomes.append(("cancel", self.replay.cancel_entry(now, cancels_tasks=stored.is_finalized)))
         else:

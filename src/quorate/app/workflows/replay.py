@@ -372,6 +372,8 @@ class Replay(BaseReplay):
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
+        has_returned = ending.error is None and self._restart is None
+        has_missed_cancel = has_returned and self.must_not_complete is not None and self.must_not_complete()
         self.is_ending = True
         if self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_going_on("restarts" if self._restart else "returns", self.program.first_line)
@@ -383,6 +385,10 @@ class Replay(BaseReplay):
         self._has_ended_tasks = True
         if len(self.loop.tasks) > 1 or self._timers is not None or self.steps:
             await self._settle()
+        if has_missed_cancel and self.fault is None:  # no await is left for it, so it ends the run as it ends a bug
+            self.is_ending = False
+            self.fault = self._bug = Fault("run() has returned although it was canceled", self.program.first_line)
+            return
         if self._restart is not None:
             ending = Ending(self._restart, is_restart=True)
         for step in reversed(self._compensations) if ending.error is not None else ():

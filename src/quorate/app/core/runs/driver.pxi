@@ -25,10 +25,12 @@ cdef class BaseDriver:
     cdef JournalEntry input  # of a new run
     cdef object owner, hold, alarm
     cdef list injectors
+    cdef bint is_late  # whether the run's deadline has passed, even if the clock goes back
     cdef bint has_turn  # whether it keeps calls out of the key until its commit has ended
 
     close = _do = _fail = _on_attempt_failure = _warn = _count_failure = _find_again = _commit_in_turn = abstract
     _load_journal = _resume = _rest = _settle = _may_reload = _has_event = _sleep_until_event = abstract
+    _must_not_complete = abstract
     _steps_class = _replay_class = None  # the subclass sets these
 
     def __init__(
@@ -167,10 +169,13 @@ cdef class BaseDriver:
         BaseDriver.unload(self)
         self._steps.clear()
         self.replay, self.is_loaded, self._known_waits = BaseDriver._create_replay(self), True, None
+        if self._stored.record.cancel or self._stored.record.deadline is not None:  # a later cancel comes in its turn
+            self.replay.must_not_complete = self._must_not_complete
 
     cpdef _begin(self, JournalEntry input):
         BaseDriver._reset(self)
         self._position = self._loaded_at = 0
+        self.is_late = False  # a run that has caught its cancel and restarted gets no second one
         BaseDriver._enter(self, "running")
         BaseReplay.begin(self.replay, input)
 
@@ -187,7 +192,10 @@ cdef class BaseDriver:
     # Running
 
     cpdef bint _is_cancel_due(self) except -1:
-        return self._stored.record.cancel == "requested" and not self.replay.is_ending
+        cdef RunRecord record = self._stored.record
+        if record.deadline is not None and not (self.is_late or record.has_ignored_cancel):
+            self.is_late = record.deadline <= self._engine.clock.now()  # its reminder may take a while
+        return (record.cancel == "requested" if record.cancel else self.is_late) and not self.replay.is_ending
 
     cdef object run(self):
         cdef BaseReplay replay = self.replay

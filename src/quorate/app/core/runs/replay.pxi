@@ -85,6 +85,7 @@ cdef class BaseReplay:
     cdef public bint is_canceled, is_ending, is_unloaded, _has_ended_tasks
     cdef public object fault
     cdef public object warning  # a mistake that does no harm to the run
+    cdef public object must_not_complete  # None, or a function that says whether a cancel waits for the code
     cdef public Ending ending
     cdef public object _patches, _timers, _cancellation, _settled, _restart  # each is None until the run needs it
     cdef public int64_t _begun
@@ -204,7 +205,7 @@ cdef class BaseReplay:
         if (self.loop.tasks or self.loop.watchers) and (fault := self._unload_tasks()) is not None:
             return fault
         BaseRunLoop.close(self.loop)
-        self.context.barrier = self._timers = self._cancellation = self._main = None
+        self.context.barrier = self._timers = self._cancellation = self._main = self.must_not_complete = None
         (<object>self.context).replay = None  # leaves no cycle
 
     cpdef bint has_new_patches(self) except -1:
