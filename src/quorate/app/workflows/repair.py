@@ -95,7 +95,10 @@ async def apply_repair(
 
     async def finish() -> None:
         if repair.from_step is not None:  # or a wait that has timed out would do so again at once
-            await stored.replace(last, msgspec.structs.replace(entries[last], resumed=repair.at))
+            # A run that has failed has queued for its limit since, and that time must not count toward a wait.
+            has_queued = repair.status == "failed" and stored.record.limit
+            resumed = stored.state.key.slot.storage.clock.now() if has_queued else repair.at
+            await stored.replace(last, msgspec.structs.replace(entries[last], resumed=resumed))
         await stored.end_repair(entries[last].position)
 
     await in_turn(finish)
