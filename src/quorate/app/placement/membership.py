@@ -300,8 +300,8 @@ class Membership:
                 self._start(self._write_plan(plan))
             placer.releasing.update(decisions.releases)
             for at in range(0, len(decisions.releases), at_once):
-                slots = [host.owned[slot_id] for slot_id in decisions.releases[at : at + at_once]]
-                self._start(self._release(session, placer, slots))
+                slot_ids = decisions.releases[at : at + at_once]  # a variable for the slots would keep their keys
+                self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(self._changed.wait(), timeout)
