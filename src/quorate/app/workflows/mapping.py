@@ -35,11 +35,11 @@ async def map(
     * ``return_exceptions``: whether an error takes the place of its item's result. Otherwise the first error cancels
       the other items, and is raised when they have ended. The cancel of the run is always raised.
 
-    Raises InvalidArgument for a ``window`` that is not a whole number of at least 1.
+    Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. Without items, it may be 0.
     """
-    if type(window) is not int or window < 1:
-        raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     results: list[Any] = list(items)
+    if type(window) is not int or window < min(len(results), 1):  # so that window=len(items) fits an empty list
+        raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     pending = enumerate(results)
     gathering: Any = None  # an eager task starts before it exists
 

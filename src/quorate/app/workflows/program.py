@@ -91,7 +91,7 @@ class Program:
         self._starts: dict[str, Method] = {}
         """The ``start`` of each workflow that this one has started."""
         self.takes_input: Final = len(inspect.signature(cls.run).parameters) > 1
-        self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches(member.__code__)}))
+        self.patches: Final = tuple(sorted({name for member in members.values() for name in _patches_of(member)}))
 
     def method(self, policy: StepPolicy) -> Method:
         """Return the codecs of a step. They are made on first use, when its types are defined. Raises ConfigError."""
@@ -232,6 +232,13 @@ class Program:
 
 
 _file_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
+
+
+def _patches_of(function: Any) -> Iterator[str]:
+    """Yield the patches of a function, and of those that it wraps."""
+    while inspect.isfunction(function):
+        yield from _patches(function.__code__)
+        function = getattr(function, "__wrapped__", None)
 
 
 def _patches(code: Any) -> Iterator[str]:
