@@ -460,7 +460,9 @@ class Keeper(Component[None]):
     # Storing
 
     def _may_act(self) -> bool:
-        return self._activation.ending is None and self.desks.host.is_alive()
+        # The table may show the end of this worker's session first, and then has nobody who declares the limit.
+        is_member = self.desks.worker_name() in self._table.workers
+        return self._activation.ending is None and self.desks.host.is_alive() and is_member
 
     def _changes(self, run: Waiter) -> Changes:
         head = self._activation.state.key.latest
