@@ -370,6 +370,9 @@ class Driver(BaseDriver):
     async def _become_stuck(self, fault: Fault) -> None:
         stored = self._stored
         _log.warning("%s is stuck at %s: %s", stored.state.key.shown, fault.line, fault.reason, exc_info=fault.error)
+        for attempt in self._steps.finished:  # the first repair has to see that a compensation has run
+            if attempt.entry.is_compensation and attempt.entry.ended is None:
+                await stored.write(attempt.key, attempt.entry)
         await stored.save(
             status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=self._position,
             epoch=self._activation.owned.epoch, timer=None, waits=(),

@@ -170,7 +170,7 @@ class OpenSteps(BaseOpenSteps):
     def _report(entry: JournalEntry, site: Site) -> None:
         """List a failing step among the worker's problems until it has an outcome."""
         problems, subject = site.engine.environment.problems, (site.activation.owned, site.activation.key, entry.name)
-        if entry.ended is None:
+        if entry.ended is None and site.stored.record.ended is None:  # an operator may have ended the run
             failures = entry.attempts + entry.prevented
             problems.add(*subject, entry.failures[-1].text, failures=failures, retry_at=entry.until)
         else:
