@@ -35,7 +35,7 @@ class BlockedQueues:
         self._environment = environment
         self._table = watcher.table
         self._wake = wake
-        self._by_slot: dict[SlotId, tuple[tuple[Claim | None, Worker | None], set[Queue]]] = {}
+        self._by_slot: dict[SlotId, tuple[tuple[Claim | None, Worker | None], dict[Queue, None]]] = {}
         self._count = 0
         watcher.listen(self._placement_changed)
 
@@ -49,7 +49,7 @@ class BlockedQueues:
     def block(self, queue: Queue, slot_id: SlotId, obstacle: str) -> None:
         """Block a queue until the placement of a slot changes."""
         self._count += queue.blocked_on is None
-        self._by_slot.setdefault(slot_id, (self._placement(slot_id), set()))[1].add(queue)
+        self._by_slot.setdefault(slot_id, (self._placement(slot_id), {}))[1][queue] = None
         queue.blocked_on = slot_id
         queue.fair_queue.set_obstacle(queue, obstacle)
 
@@ -76,7 +76,7 @@ class BlockedQueues:
         if queue.blocked_on is None:
             return
         _, queues = self._by_slot[queue.blocked_on]
-        queues.remove(queue)
+        del queues[queue]
         if not queues:
             del self._by_slot[queue.blocked_on]
         if queue.alarm is not None:

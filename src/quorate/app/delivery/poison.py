@@ -105,7 +105,7 @@ class PoisonDetector:
         self._tasks = environment.tasks
         self._table = table
         self._waiting: dict[int, dict[Trial, None]] = {}
-        self._group: set[Trial] = set()
+        self._group: dict[Trial, None] = {}
         self._timer: asyncio.Task[None] | None = None
         self._has_waiters = asyncio.Event()
         self._started: Counter[int] = Counter()
@@ -147,7 +147,7 @@ class PoisonDetector:
         if self._by_task.get(trial.task) is trial:
             del self._by_task[trial.task]
         self._waiting.get(trial.mark.level, {}).pop(trial, None)
-        self._group.discard(trial)
+        self._group.pop(trial, None)
         self._advance()
 
     def _advance(self) -> None:
@@ -166,7 +166,7 @@ class PoisonDetector:
         waiting = self._waiting[level]
         members = list(waiting)[: self._started[level] + 1]
         self._started[level] += len(members)
-        self._group.update(members)
+        self._group |= dict.fromkeys(members)
         for trial in members:
             del waiting[trial]
             trial.mark = trial.mark._replace(is_alone=len(members) == 1)
@@ -185,7 +185,8 @@ class PoisonDetector:
         writes = [self._tasks.start(_await(trial.on_cleared)) for trial in cleared if trial.on_cleared is not None]
         if writes:
             await asyncio.wait(writes)
-        self._group.difference_update(cleared)
+        for trial in cleared:
+            self._group.pop(trial, None)
         self._advance()
 
     # Workers that survive

@@ -36,7 +36,7 @@ class KeyChecks:
         self._host = host
         self._runtime = host.environment.runtime
         self._problems = host.environment.problems
-        self._failing: set[Activation] = set()
+        self._failing: dict[Activation, None] = {}
 
     def _active(self) -> list[Activation]:
         slots = [owned for owned in self._host.owned.values() if owned.definition.cls.health is not Component.health]
@@ -50,7 +50,7 @@ class KeyChecks:
 
     async def update_problems(self) -> float:
         """Show in ``quorate app status`` which keys raise in ``health()``. Returns when to repeat that."""
-        pending = list(self._failing.union(self._active()))
+        pending = list(self._failing | dict.fromkeys(self._active()))
         while pending:
             await asyncio.gather(*map(self._check, pending[-BATCH_KEYS:]), asyncio.sleep(BATCH_SECONDS))
             del pending[-BATCH_KEYS:]
@@ -72,7 +72,7 @@ class KeyChecks:
         if not activation.is_open:
             self._forget(activation)
         elif error := await self._run(activation, ask):
-            self._failing.add(activation)
+            self._failing[activation] = None
             self._problems.add(activation.owned, activation.key, "health", error)
 
     async def _run(self, activation: Activation, check: Callable[[], Awaitable[None]]) -> CallFailed | None:
@@ -80,7 +80,7 @@ class KeyChecks:
 
     def _forget(self, activation: Activation) -> None:
         if activation in self._failing:
-            self._failing.remove(activation)
+            del self._failing[activation]
             self._problems.remove(activation.owned, activation.key, "health")
 
 

@@ -93,7 +93,7 @@ class IndexWriter:
                     await store.seal(component, name, b"")
                 await write_builds(client, component, Builds(0), revision)
         self._went_back_at = -math.inf
-        for component in self._indexers.keys() - self._builders.keys():
+        for component in sorted(self._indexers.keys() - self._builders.keys()):
             builder = Builder(self._definitions[component], self._host, self._binding, self._index_client, self._guard)
             self._builders[component] = builder
             self._index_client.watcher.listen((changed := asyncio.Event()).set)

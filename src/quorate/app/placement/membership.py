@@ -134,7 +134,7 @@ class Membership:
         self._is_stopping = False
         self._session_keys = 0
         """The limit of keys per session, as this worker last knew it."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}
 
     # Joining
 
@@ -317,8 +317,8 @@ class Membership:
 
     def _start(self, step: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(step)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     # Decisions
 

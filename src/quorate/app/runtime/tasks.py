@@ -105,7 +105,7 @@ class Tasks:
         self._context.run(current.set, None)
         self._context.run(current_headers.set, None)
         self.starter: Final = Starter(self.loop, self._context, _create_task)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background, until it ends or the worker stops."""
@@ -114,8 +114,8 @@ class Tasks:
             task = self._context.copy().run(self._start_from_factory, coroutine)
         else:
             task = self._context.copy().run(asyncio.Task, coroutine, loop=self.loop)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
         return task
 
     def _start_from_factory(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -149,8 +149,8 @@ class Tasks:
 
     def add(self, task: asyncio.Task[None]) -> None:
         """Cancel a task when the worker stops."""
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     def new_context(self) -> contextvars.Context:
         """Return the context variables of a new task."""

@@ -103,7 +103,7 @@ class Runs(Component[str]):
     _activation: Activation = None  # type: ignore[assignment]
     _is_loaded = False
     _driver: Driver | None = None
-    _waiters: set[asyncio.Future[None]] | None = None
+    _waiters: dict[asyncio.Future[None], None] | None = None
     _answers: list[HeldAnswer] | None = None
 
     async def _load(self) -> StoredRun:
@@ -300,13 +300,13 @@ class Runs(Component[str]):
         """Yield the run's final entry, or after ``seconds`` an open entry whose name describes the run's state."""
         if has_waited := (await self._record()).ended is None:
             waiter, deadlines = asyncio.Future[None](), self.engine.environment.deadlines
-            waiters = self._waiters = self._waiters or set()
-            waiters.add(waiter)
+            waiters = self._waiters = self._waiters or {}
+            waiters[waiter] = None
             deadlines.add(time.monotonic() + seconds, _release, waiter)
             try:
                 await waiter
             finally:
-                waiters.discard(waiter)
+                del waiters[waiter]
                 deadlines.remove(waiter)
         record = self._stored.record
         if record.ended is not None:

@@ -119,7 +119,7 @@ class OutputLog:
         self._durable: dict[str, int] = {}
         """The last number of each output that readers may see."""
         self._recent: dict[str, deque[_Batch]] = {}
-        self._readers: set[asyncio.Future[None]] = set()
+        self._readers: dict[asyncio.Future[None], None] = {}
 
     async def load(self) -> None:
         """Read the summary of a run that exists."""
@@ -272,12 +272,13 @@ class OutputLog:
         if self._durable.get(name, 0) <= after:
             if name not in self._recent:
                 self._recent[name] = deque(maxlen=RECENT_BATCHES)
-            self._readers.add(reader := asyncio.Future[None]())
+            reader = asyncio.Future[None]()
+            self._readers[reader] = None
             deadlines.add(time.monotonic() + seconds, _release, reader)
             try:
                 await reader
             finally:
-                self._readers.remove(reader)
+                del self._readers[reader]
                 deadlines.remove(reader)
 
     async def read(self, name: str, after: int, started: float, has_ended: bool) -> OutputPage:
